@@ -242,8 +242,8 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
 
 def _operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:
     """Return the operator's identity, and the control port's address; None: those in the operator's bundle."""
-    from quorate.engines.grpc.identity.client_registry import format_address, parse_address
     from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.addresses import format_address, parse_address
     from quorate.runs.federation.operators import control_address
 
     if (run is None) == (operator is None):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -192,3 +193,9 @@ def require_private(path: Path) -> None:
     """
     if path.stat().st_mode & 0o077:
         raise DataError(f"`{path}` holds a private key, but other users can read or write it", f"chmod 600 {path}")
+
+
+def sha256_of(path: Path) -> str:
+    """Return the SHA-256 of a file."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

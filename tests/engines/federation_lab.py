@@ -21,17 +21,15 @@ from quorate.engines.grpc.protocol import (
     PROTOCOL,
     SERVICE,
     Hello,
-    MessageHeader,
     Piece,
     Ready,
     Refusal,
     ReplyHeader,
     RequestHeader,
-    frame,
-    unframe,
 )
 from quorate.engines.grpc.serialization import Blob
-from quorate.engines.grpc.stream import channel_options
+from quorate.network.channels import channel_options
+from quorate.network.frames import MessageHeader, frame, unframe
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.handshake import configuration
 from quorate.runs.federation.server import run_server

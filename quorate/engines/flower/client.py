@@ -26,8 +26,9 @@ from quorate.engines.flower.messages import (
 )
 from quorate.engines.grpc.client_runtime import ClientRuntime, compute_reply
 from quorate.engines.grpc.client_storage import ClientStore
-from quorate.engines.grpc.protocol import Failed, MalformedMessage, ReplyHeader
+from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.federated import Request
+from quorate.network.frames import MalformedMessage
 
 _CHUNK = 1 << 20  # bytes that are hashed and written at once
 _REASON = 2000  # characters of an error that are sent

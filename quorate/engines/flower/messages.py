@@ -15,8 +15,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field, ValidationError
 
 from quorate.core.messages import Message
-from quorate.engines.grpc.protocol import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
 from quorate.engines.grpc.serialization import byte_ranges, deserialize, mismatch
+from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
 
 PROTOCOL = 1
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"

@@ -22,9 +22,10 @@ from quorate.engines.flower.messages import (
     require_fitting,
     to_record,
 )
-from quorate.engines.grpc.protocol import Failed, MalformedMessage, ReplyHeader
+from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.engines.grpc.server_storage import StoredReply, move_into_place, stored_reply
 from quorate.federated import ClientFailure
+from quorate.network.frames import MalformedMessage
 
 _POLL_SECONDS = 1.0  # between two lists of the connected nodes
 _RETRY_SECONDS = 30.0  # after which a node without a valid identity receives another request for it

@@ -29,7 +29,7 @@ from quorate.engines.generation.protocol import (
 )
 from quorate.engines.grpc import secure_server
 from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.protocol import frame, unframe
+from quorate.network.frames import frame, unframe
 
 _MOST = 64  # machines at a time
 _LOADING = 60.0  # seconds for which a machine may be silent while it loads its blocks

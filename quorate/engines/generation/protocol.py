@@ -14,8 +14,8 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc import stream
-from quorate.engines.grpc.protocol import Count, Digest, MalformedMessage, MessageHeader, frame
+from quorate.network import channels
+from quorate.network.frames import Count, Digest, MalformedMessage, MessageHeader, frame
 
 SERVICE, METHOD = "quorate.Generation", "Work"
 ALIVE_EVERY = 0.2
@@ -108,4 +108,4 @@ def rows_of(sizes: Sequence[tuple[int, int, int]]) -> int:
 def channel_options() -> list[tuple[str, int | str]]:
     """Return gRPC's options of the connection, for either side."""
     own = {"grpc.max_receive_message_length": _MOST_BYTES}
-    return [*(dict(stream.channel_options(FederationSettings(), direct=True)) | own).items()]
+    return [*(dict(channels.channel_options(FederationSettings(), direct=True)) | own).items()]

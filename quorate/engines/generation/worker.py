@@ -27,7 +27,7 @@ from quorate.engines.generation.protocol import (
     rows_of,
 )
 from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.protocol import frame, unframe
+from quorate.network.frames import frame, unframe
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held, Rows

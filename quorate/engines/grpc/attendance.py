@@ -17,7 +17,7 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.protocol import SERVICE
 from quorate.engines.grpc.proxy import explained
-from quorate.engines.grpc.stream import channel_options, is_foreign
+from quorate.network.channels import channel_options, is_foreign
 
 METHOD = "Attend"
 WAIT = 15.0

@@ -44,8 +44,6 @@ from quorate.engines.grpc.protocol import (
     End,
     Failed,
     Hello,
-    MalformedMessage,
-    MessageHeader,
     Piece,
     Ready,
     Refusal,
@@ -54,11 +52,11 @@ from quorate.engines.grpc.protocol import (
     RequestState,
     Welcome,
     fitting,
-    frame,
 )
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.engines.grpc.serialization import byte_ranges, map_bytes, mismatch
-from quorate.engines.grpc.stream import channel_options, is_foreign
+from quorate.network.channels import channel_options, is_foreign
+from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.privacy.secure_aggregation import Refused
 
 _CLOCK_SECONDS = 30.0  # between two looks at the clock, which may be set, or stand still in a machine that sleeps

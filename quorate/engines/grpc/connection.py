@@ -10,8 +10,8 @@ import grpc
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.protocol import MalformedMessage, MessageHeader, unframe
 from quorate.engines.grpc.proxy import explained
+from quorate.network.frames import MalformedMessage, MessageHeader, unframe
 
 
 class ServerUnreachable(Exception):

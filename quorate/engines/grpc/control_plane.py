@@ -18,7 +18,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
-from quorate.engines.grpc.stream import is_foreign
+from quorate.network.channels import is_foreign
 
 SERVICE = "quorate.Control"
 _REPLY_BYTES = 1 << 26  # at most

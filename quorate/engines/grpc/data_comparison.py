@@ -12,18 +12,10 @@ from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import columns_problem
 from quorate.engines.grpc.connection import read_message
-from quorate.engines.grpc.protocol import (
-    COMPARES,
-    Compared,
-    DataDescription,
-    Hello,
-    MessageHeader,
-    Refusal,
-    Welcome,
-    frame,
-)
+from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, Welcome
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.grpc.stream import ClientStream
+from quorate.network.frames import MessageHeader, frame
 from quorate.tasks.data.description import Description, Difference
 
 Compare = Callable[[Description], Sequence[Difference]]

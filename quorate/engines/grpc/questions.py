@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.protocol import SERVICE, Compared
-from quorate.engines.grpc.stream import channel_options, is_foreign
+from quorate.network.channels import channel_options, is_foreign
 
 METHOD = "Ask"
 _BYTES = 1 << 20  # of a question or an answer, at most

@@ -20,7 +20,7 @@ from quorate.engines.grpc.identity import expiry, provisioning, x509
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity, by_hand
 from quorate.engines.grpc.identity.expiry import Reminders
 from quorate.engines.grpc.protocol import SERVICE
-from quorate.engines.grpc.stream import channel_options
+from quorate.network.channels import channel_options
 
 T = TypeVar("T")
 METHOD = "Renew"

@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, Ragged
 from quorate.core.trees import Tree, leaves, nest
-from quorate.engines.grpc.protocol import Spec
+from quorate.network.frames import Spec
 
 _ALIGNMENT = 64  # bytes
 _SAFETENSORS_NAMES = {

@@ -31,7 +31,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.engines.grpc.identity.client_registry import number_and_predecessors, registration
-from quorate.engines.grpc.protocol import MalformedMessage, ReplyHeader, Spec
+from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.engines.grpc.serialization import (
     byte_ranges,
     deserialize,
@@ -41,6 +41,7 @@ from quorate.engines.grpc.serialization import (
     sync_file,
     sync_folder,
 )
+from quorate.network.frames import MalformedMessage, Spec
 
 T = TypeVar("T")
 _SCHEMA = """

@@ -24,19 +24,18 @@ from quorate.engines.grpc.protocol import (
     NO_REQUEST,
     Failed,
     Hello,
-    MalformedMessage,
     Piece,
     Ready,
     Refusal,
     ReplyHeader,
     RequestState,
     Welcome,
-    unframe,
 )
 from quorate.engines.grpc.serialization import byte_ranges, mismatch
 from quorate.engines.grpc.server_storage import PartialReply, stored_reply
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions, SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
+from quorate.network.frames import MalformedMessage, unframe
 
 _NOT_NEEDED = "the server does not need it any more"
 

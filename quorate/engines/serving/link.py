@@ -21,8 +21,6 @@ from torch import Tensor
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.protocol import unframe
-from quorate.engines.grpc.stream import is_foreign
 from quorate.engines.serving.answer import Answer
 from quorate.engines.serving.protocol import (
     DESCRIBE,
@@ -38,6 +36,8 @@ from quorate.engines.serving.protocol import (
     require_model,
     unpack,
 )
+from quorate.network.channels import is_foreign
+from quorate.network.frames import unframe
 
 _FINAL = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION)
 _PING_TIMEOUT = 5.0  # seconds

@@ -21,7 +21,6 @@ import grpc
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.grpc import secure_server
 from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.protocol import frame, unframe
 from quorate.engines.serving.activation_codec import ActivationCodec
 from quorate.engines.serving.answer import Answer, joined
 from quorate.engines.serving.batching import Batcher, BatchSettings, Busy
@@ -42,6 +41,7 @@ from quorate.engines.serving.protocol import (
     unpack,
 )
 from quorate.engines.serving.tier import Tier
+from quorate.network.frames import frame, unframe
 from quorate.training.activations import Activations, size_of
 
 _KEPT = 128  # answers

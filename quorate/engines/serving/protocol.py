@@ -14,18 +14,9 @@ from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc import stream
-from quorate.engines.grpc.protocol import (
-    MAX_CHUNK,
-    Digest,
-    Id,
-    MalformedMessage,
-    MessageHeader,
-    Name,
-    Specs,
-    frame,
-)
 from quorate.engines.grpc.serialization import Blob, byte_ranges, deserialize, mismatch
+from quorate.network import channels
+from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
 from quorate.training.activations import size_of
 from quorate.training.inference_units import InferenceUnits
 
@@ -61,7 +52,7 @@ def channel_options(limit: int = _LIMIT) -> list[tuple[str, int | str]]:
         limit: see `activation_limit`.
     """
     own = {"grpc.max_concurrent_streams": 2 * CALLS, "grpc.max_receive_message_length": limit + _ROOM}
-    return [*(dict(stream.channel_options(FederationSettings(), direct=True)) | own).items()]
+    return [*(dict(channels.channel_options(FederationSettings(), direct=True)) | own).items()]
 
 
 class ActivationsHeader(MessageHeader):

@@ -14,8 +14,6 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
-from quorate.exchange.codec_candidates import DENSE, codec_of
-from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.programs._ways import more_steps
 from quorate.runs.advice.machines import fastest, slowest, without
 from quorate.runs.advice.tables import Tables, cluster_table, tables_of, with_program
@@ -58,14 +56,6 @@ class Strategy:
     steps: float = 1.0
     refused: str = ""
     left_out: tuple[int, ...] = ()
-
-
-def codec_tables(candidate: str) -> list[Tables]:
-    """Return the [[codec]] tables of a candidate of `quorate.exchange.codec_candidates`, without a setting."""
-    if candidate == DENSE:
-        return []
-    feedback = [_FEEDBACK] if isinstance(codec_of(candidate), ErrorFeedback) else []
-    return [*feedback, {"name": candidate}]
 
 
 def require_replaceable(recipe: Recipe) -> None:

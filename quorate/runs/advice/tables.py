@@ -9,6 +9,8 @@ from typing import Any
 import tomli_w
 
 from quorate.core.cluster import Cluster, bytes_per_second, seconds
+from quorate.exchange.codec_candidates import DENSE, codec_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, filled
 
@@ -78,3 +80,11 @@ def written(tables: Tables, comment: str) -> str:
     """Return tables as a recipe, with a comment in its first lines."""
     lines = "".join(f"# {line}\n" for line in comment.splitlines())
     return f"{lines}\n{tomli_w.dumps(tables)}"
+
+
+def codec_tables(candidate: str) -> list[Tables]:
+    """Return the [[codec]] tables of a candidate of `quorate.exchange.codec_candidates`, without a setting."""
+    if candidate == DENSE:
+        return []
+    feedback = [{"name": "error_feedback"}] if isinstance(codec_of(candidate), ErrorFeedback) else []
+    return [*feedback, {"name": candidate}]

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,10 @@ from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.client_registry import format_address
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
+from quorate.network.addresses import format_address
 from quorate.runs import run_folder
 from quorate.runs.federation import roles
 from quorate.runs.federation.client import run_client
@@ -27,9 +28,9 @@ from quorate.runs.federation.operators import ENGINE, Ports
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
-from quorate.runs.volunteers import server as volunteers
 
 _LOCAL = "127.0.0.1"
+_VOLUNTEERS = "quorate.runs.volunteers.server"  # found by name: it stands above `runs`, and resumes its own runs
 _START_SECONDS = 120.0  # at most, until the server listens and its clients are connected
 _POLL_SECONDS = 0.05
 
@@ -67,7 +68,7 @@ def resume_server(where: Path, progress: Progress | None = None) -> dict[str, An
         )
     data = Path(facts["data"]) if facts["data"] else None
     if "volunteers" in facts:
-        return volunteers.resume(where, data, progress)
+        return dict(import_module(_VOLUNTEERS).resume(where, data, progress))
     ports = Ports(**facts["ports"])
     identity = ServerIdentity.load(Path(facts["identity"]))
     return roles.serve(run_folder.recipe_of(where), identity, where, data, ports, progress)

@@ -23,9 +23,9 @@ from prometheus_client.metrics_core import GaugeMetricFamily
 
 from quorate.core.errors import RunError
 from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.client_registry import format_address, parse_address
 from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.federated.round_log import read_rounds
+from quorate.network.addresses import format_address, parse_address
 from quorate.runs.federation.attendance.site import Site
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.pages.followed import Followed

@@ -64,8 +64,8 @@ def _leader(asked: Asked) -> Iterator[Running]:
     """Answer requests with the help of others, as `placement.json` says."""
     from quorate.engines.generation.chain import Chain
     from quorate.engines.generation.port import LeaderPort
-    from quorate.engines.grpc.identity.client_registry import format_address, parse_address
     from quorate.engines.grpc.identity.credentials import ServerIdentity
+    from quorate.network.addresses import format_address, parse_address
 
     assert asked.identity is not None
     own = ServerIdentity.load(asked.identity)

@@ -14,8 +14,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import to_json
-from quorate.engines.grpc.identity.client_registry import parse_address
 from quorate.engines.serving.batching import Busy
+from quorate.network.addresses import parse_address
 from quorate.runs.http_server import LimitedServer
 from quorate.runs.serving import request_body
 from quorate.runs.serving.service import Overdue, Prediction, Service

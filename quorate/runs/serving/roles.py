@@ -186,9 +186,9 @@ def tier_for_others(
     Raises:
         QuorateError: if the model can't be loaded or cut, or the server can't listen.
     """
-    from quorate.engines.grpc.identity.client_registry import format_address, parse_address
     from quorate.engines.grpc.identity.credentials import ServerIdentity
     from quorate.engines.serving.port import TierPort
+    from quorate.network.addresses import format_address, parse_address
 
     own = ServerIdentity.load(identity)
     host, given_port = parse_address(listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from quorate.core.errors import RecipeError
 from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.client_registry import format_address, parse_address
+from quorate.network.addresses import format_address, parse_address
 
 _DIGITS = 32  # hexadecimal ones, which are 128 bits
 _EXAMPLE = "quorate volunteer join train.example.org:9094/7d1f0c..., the whole line of the organiser"

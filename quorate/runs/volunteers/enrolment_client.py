@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.client_registry import format_address
+from quorate.network.addresses import format_address
 from quorate.runs.volunteers import messages
 from quorate.runs.volunteers.address import JoinAddress
 from quorate.runs.volunteers.messages import MAX_ANSWER, M

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path, PurePosixPath
@@ -10,6 +9,7 @@ from typing import BinaryIO
 
 from quorate.core import units
 from quorate.core.errors import DataError, RunError
+from quorate.core.files import sha256_of
 from quorate.runs.volunteers.messages import DataFile
 
 _BLOCK = 1 << 20  # bytes
@@ -29,12 +29,6 @@ def described(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
         name = path.relative_to(home).as_posix()
         files[name] = DataFile(path=name, bytes=path.stat().st_size, sha256=sha256_of(path))
     return list(files.values())
-
-
-def sha256_of(path: Path) -> str:
-    """Return the SHA-256 of a file."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def require_inside(file: DataFile) -> None:

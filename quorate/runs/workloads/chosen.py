@@ -11,8 +11,7 @@ from quorate.engines import NullRecorder
 from quorate.programs._ways import Way
 from quorate.programs.auto import CHOICE
 from quorate.runs.advice.machines import without
-from quorate.runs.advice.strategies import codec_tables
-from quorate.runs.advice.tables import cluster_table, tables_of, with_program
+from quorate.runs.advice.tables import cluster_table, codec_tables, tables_of, with_program
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.short_simulations import ShortSimulations
 from quorate.runs.trace_sums import Forecast

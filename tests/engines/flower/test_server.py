@@ -23,9 +23,10 @@ from quorate.engines.flower.messages import (
     require_fitting,
     to_record,
 )
-from quorate.engines.grpc.protocol import Failed, MalformedMessage, ReplyHeader
+from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.engines.grpc.serialization import Blob
 from quorate.federated.round_log import read_rounds
+from quorate.network.frames import MalformedMessage
 from quorate.runs import run
 from quorate.runs.flower import apps
 from quorate.runs.flower.project import write_app

@@ -4,8 +4,9 @@ import pytest
 import torch
 
 from quorate.engines.grpc.broadcast import ChunkCache, CorruptedChunk, PartialRequest
-from quorate.engines.grpc.protocol import MalformedMessage, RequestHeader
+from quorate.engines.grpc.protocol import RequestHeader
 from quorate.engines.grpc.serialization import Blob
+from quorate.network.frames import MalformedMessage
 
 
 def request(*values: float) -> tuple[RequestHeader, Blob]:

@@ -7,19 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.engines.grpc.protocol import (
-    COLUMNS,
-    COMPARES,
-    FROM_CLIENTS,
-    FROM_SERVERS,
-    HEADER_BYTES,
-    Failed,
-    MalformedMessage,
-    ReplyHeader,
-    fitting,
-    frame,
-    unframe,
-)
+from quorate.engines.grpc.protocol import COLUMNS, COMPARES, FROM_CLIENTS, FROM_SERVERS, Failed, ReplyHeader, fitting
+from quorate.network.frames import HEADER_BYTES, MalformedMessage, frame, unframe
 
 REPLY = ReplyHeader(
     id="0" * 32,

@@ -15,7 +15,7 @@ from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIden
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.engines.grpc.relay.client import RelayClient
-from quorate.engines.grpc.stream import channel_options
+from quorate.network.channels import channel_options
 from tests.engines.grpc.connect_proxy import connect_proxy
 
 SETTINGS = FederationSettings(reconnect=0.01, reconnect_most=0.02)

@@ -10,7 +10,6 @@ import datetime
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Literal
 
@@ -32,9 +31,6 @@ from quorate.core.files import typed, write_atomically
 FILE = "federation.json"
 _MAX_BYTES = 1 << 26  # of a registry
 _NUMBERS = 1 << 32  # more than a federation has clients
-_HOST = re.compile(
-    r"(?=.{1,253}$)[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?)*"
-)
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
@@ -192,36 +188,3 @@ def require_name(name: str, owner: str) -> str:
 def has_expired(client: RegisteredClient) -> bool:
     """Return whether a client's certificate has expired."""
     return client.expires <= datetime.datetime.now(datetime.UTC)
-
-
-def parse_address(address: str, default_port: int | None = None, min_port: int = 1) -> tuple[str, int]:
-    """Return host and port of HOST:PORT or [IPv6]:PORT, and with a default port also of HOST or IPv6.
-
-    Args:
-        min_port: 0 if any free port may be requested.
-
-    Raises:
-        RecipeError: if it is not an address.
-    """
-    host, colon, digits = address.rpartition(":")
-    if not colon or (address.count(":") > 1 and not host.endswith("]")):
-        host, digits = address, "" if default_port is None else str(default_port)
-    host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if not (_HOST.fullmatch(host) or _is_ip(host)) or not digits.isascii() or not digits.isdigit():
-        raise RecipeError(f"`{address}` is not an address of the form HOST:PORT", "fl.example.org:9092")
-    if not min_port <= int(digits) <= 65535:
-        raise RecipeError(f"the port in `{address}` is not between {min_port} and 65535", "fl.example.org:9092")
-    return host, int(digits)
-
-
-def format_address(host: str, port: int) -> str:
-    """Return HOST:PORT, as `parse_address` reads it."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -18,8 +18,9 @@ from typing import Any, Literal
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import typed, write_atomically
 from quorate.engines.grpc.identity import bundles, client_registry, x509
-from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry, parse_address
+from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry
 from quorate.engines.grpc.identity.x509 import KeyPair, expires, now, require_matching
+from quorate.network.addresses import parse_address
 
 _WITH_ARTICLE = {"client": "a client", "operator": "an operator"}
 

@@ -23,15 +23,10 @@ from pathlib import Path
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.files import write_atomically
 from quorate.engines.grpc.identity import bundles, client_registry, x509
-from quorate.engines.grpc.identity.client_registry import (
-    RegisteredClient,
-    Registry,
-    format_address,
-    parse_address,
-    require_name,
-)
+from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry, require_name
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerCredentials, authenticate
 from quorate.engines.grpc.identity.x509 import KeyPair
+from quorate.network.addresses import format_address, parse_address
 
 PORT, CONTROL_PORT = 9092, 9093
 _AUTHORITY_DAYS, _DAYS = 3650.0, 730.0

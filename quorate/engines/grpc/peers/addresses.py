@@ -8,7 +8,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import unquote
 
-from quorate.engines.grpc.identity.client_registry import parse_address
+from quorate.network.addresses import parse_address
 
 Address = IPv4Address | IPv6Address
 

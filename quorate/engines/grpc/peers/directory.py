@@ -28,8 +28,9 @@ from quorate.engines.grpc.peers.protocol import (
     PortOffer,
     Refused,
 )
-from quorate.engines.grpc.protocol import NO_REQUEST, MalformedMessage, MessageHeader, RequestState
+from quorate.engines.grpc.protocol import NO_REQUEST, RequestState
 from quorate.engines.grpc.stream import ClientStream
+from quorate.network.frames import MalformedMessage, MessageHeader
 
 _CHECK_SECONDS = 3.0  # for the connection to a client's port
 REFUSAL_SECONDS = 0.5

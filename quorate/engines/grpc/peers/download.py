@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf
 
 from quorate.engines.grpc.broadcast import PartialRequest
-from quorate.engines.grpc.protocol import MalformedMessage
+from quorate.network.frames import MalformedMessage
 
 _PAUSE = 0.05  # seconds before a client that does not have a chunk yet is asked again
 _REPORTED = 32  # chunks in a report, unless the download has ended

@@ -26,7 +26,7 @@ from quorate.engines.grpc.peers.protocol import (
     PortOffer,
     Refused,
 )
-from quorate.engines.grpc.protocol import MalformedMessage, MessageHeader
+from quorate.network.frames import MalformedMessage, MessageHeader
 
 _RATE = 1 << 17  # bytes in a second, below which a client counts as too slow
 _SUSPENSION = 300.0  # seconds for which a client that has failed is not asked again

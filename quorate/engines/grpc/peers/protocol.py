@@ -10,7 +10,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, IPvAnyAddress
 
-from quorate.engines.grpc.protocol import Count, Digest, Id, MessageHeader
+from quorate.network.frames import Count, Digest, Id, MessageHeader
 
 PORT = "peer port"
 """The name of the fact in `Hello`; 0 if the client only downloads."""

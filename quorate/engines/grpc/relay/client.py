@@ -32,12 +32,9 @@ from quorate.engines.grpc.protocol import (
     End,
     Failed,
     Hello,
-    MalformedMessage,
-    MessageHeader,
     Refusal,
     Welcome,
     fitting,
-    frame,
 )
 from quorate.engines.grpc.relay.encryption import KeyAgreement
 from quorate.engines.grpc.relay.endpoint import Endpoint
@@ -58,7 +55,9 @@ from quorate.engines.grpc.relay.protocol import (
 )
 from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.renewal import while_renewing
-from quorate.engines.grpc.stream import ClientStream, channel_options, is_foreign
+from quorate.engines.grpc.stream import ClientStream
+from quorate.network.channels import channel_options, is_foreign
+from quorate.network.frames import MalformedMessage, MessageHeader, frame
 
 _FAREWELL_SECONDS = 2.0  # for the server to receive a client's last message
 _AGAIN = "when the server's run is resumed, the same command continues from the last checkpoint"

@@ -10,7 +10,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from quorate.engines.grpc.protocol import Count, Digest, End, Failed, Id, MessageHeader, Name, Numbers, Refusal, Spec
+from quorate.engines.grpc.protocol import End, Failed, Refusal
+from quorate.network.frames import Count, Digest, Id, MessageHeader, Name, Numbers, Spec
 
 WINDOW = 8
 """Chunks that a rank may send another one before that one has begun to receive them."""

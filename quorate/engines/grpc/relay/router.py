@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from math import prod
 
-from quorate.engines.grpc.protocol import MalformedMessage, MessageHeader, Spec, frame
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
 from quorate.engines.grpc.serialization import byte_ranges
 from quorate.engines.trace import Trace
+from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
 
 _HEADER_BYTES = 1 << 14  # at most; they don't count against the window
 _MOST_ENTRIES = 1 << 48  # of a tensor

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from quorate.engines.grpc.protocol import MalformedMessage, frame
 from quorate.engines.grpc.relay.protocol import Acknowledgement
+from quorate.network.frames import MalformedMessage, frame
 
 _MESSAGES, _BYTES = 32, 1 << 20  # received since the last acknowledgement, after which another one is due
 

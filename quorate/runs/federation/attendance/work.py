@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import parsed_toml
+from quorate.core.files import parsed_toml, sha256_of
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
 from quorate.engines.grpc.identity.credentials import ClientIdentity
@@ -24,7 +24,6 @@ from quorate.runs.federation.client import run_client
 from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe, parse
-from quorate.runs.volunteers.shared_files import sha256_of
 from quorate.tasks.columns.counting import own_columns, shares
 from quorate.tasks.columns.permission import restricted
 from quorate.tasks.columns.tables import read_rows

@@ -27,7 +27,7 @@ from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
-from quorate.engines.grpc.identity.client_registry import format_address, parse_address
+from quorate.network.addresses import format_address, parse_address
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.pages import markup
 from quorate.runs.http_server import LimitedServer, in_background

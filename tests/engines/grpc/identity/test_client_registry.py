@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.engines.grpc.identity import client_registry
-from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry, format_address, parse_address
+from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry
 
 LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
 MEMBER = RegisteredClient(name="a", fingerprint="0" * 64, expires=LATER)
@@ -62,37 +62,3 @@ def test_a_folder_without_a_federation_is_named(tmp_path):
 def test_a_name_that_could_be_a_path_or_a_flag_is_refused(name):
     with pytest.raises(RecipeError, match="can't be named"):
         client_registry.require_name(name, "a client")
-
-
-hosts = st.one_of(
-    st.from_regex(r"[a-z]([a-z0-9-]{0,8}[a-z0-9])?(\.[a-z]{1,5})?", fullmatch=True),
-    st.ip_addresses().map(str),
-)
-
-
-@given(host=hosts, port=st.integers(1, 65535))
-def test_an_address_is_read_as_it_is_written(host, port):
-    assert parse_address(format_address(host, port)) == (host, port)
-    assert parse_address(host, port) == (host, port)
-
-
-@pytest.mark.parametrize(
-    "address",
-    [
-        "",
-        "host",
-        "host:",
-        ":9092",
-        "host:-1",
-        "host:0",
-        "host:65536",
-        "host:٣",
-        "a b:1",
-        "http://a:1",
-        "[::1]",
-        "[a]b:1",
-    ],
-)
-def test_an_invalid_address_is_refused(address):
-    with pytest.raises(RecipeError, match=r"hint: fl\.example\.org:9092"):
-        parse_address(address)

@@ -14,7 +14,8 @@ from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.identity.x509 import fingerprint
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.protocol import FROM_SERVERS, PORT, Refused
-from quorate.engines.grpc.protocol import PROTOCOL, Failed, Hello, Ready, unframe
+from quorate.engines.grpc.protocol import PROTOCOL, Failed, Hello, Ready
+from quorate.network.frames import unframe
 from quorate.runs.federation.handshake import configuration
 from tests.engines.federation_lab import ScriptedClient, create_identities, lab, recipe, run
 

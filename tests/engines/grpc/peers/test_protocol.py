@@ -16,7 +16,7 @@ from quorate.engines.grpc.peers.protocol import (
     Peers,
     PortCredentials,
 )
-from quorate.engines.grpc.protocol import HEADER_BYTES, MalformedMessage, frame, unframe
+from quorate.network.frames import HEADER_BYTES, MalformedMessage, frame, unframe
 
 CREDENTIALS = PortCredentials(authority="a" * 700, certificate="c" * 700, signature="0f" * 72)
 

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.engines.grpc.protocol import MalformedMessage, unframe
 from quorate.engines.grpc.relay.protocol import Acknowledgement
 from quorate.engines.grpc.relay.session import Session
+from quorate.network.frames import MalformedMessage, unframe
 
 
 class Line:

@@ -8,14 +8,13 @@ from pathlib import Path
 
 from quorate.core import units
 from quorate.core.errors import DataError, QuorateError
-from quorate.core.files import typed
+from quorate.core.files import sha256_of, typed
 from quorate.runs.federation.attendance.officer import page
 from quorate.runs.federation.attendance.officer.page import number
 from quorate.runs.federation.attendance.officer.processing import Processing, processings
 from quorate.runs.federation.attendance.officer.site_sections import subject_of
 from quorate.runs.federation.attendance.site import Site
 from quorate.runs.report.page import written
-from quorate.runs.volunteers.shared_files import sha256_of
 
 _SHOWN = 20  # rows of a file that are named
 _UNRECORDED = "Trainings of which only a folder is known may have used the data, too. Step 3 holds for these folders:"

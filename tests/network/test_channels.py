@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.stream import channel_options
+from quorate.network.channels import channel_options
 from tests.engines.federation_lab import run
 
 

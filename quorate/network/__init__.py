@@ -1,0 +1,1 @@
+"""What servers and clients share: certificates, message frames, gRPC channels and HTTP."""
