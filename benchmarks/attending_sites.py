@@ -26,9 +26,9 @@ from random_events import free_port
 
 from quorate.core.errors import QuorateError
 from quorate.engines.grpc.attendance import Offer
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.signals import run_until_signal
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs.federation.attendance.site import HAS_SENT, Site
 from quorate.runs.federation.queue.entries import OVER, Entry, Queue
 from quorate.runs.federation.queue.recipes import id_of, resolved

@@ -57,7 +57,7 @@ def recipe(clients: int, rounds: int, protocol: dict[str, Any]) -> Recipe:
 
 def join(chosen: tuple[int, int, dict[str, Any]], folder: Path, numbers: range, port: int) -> None:
     """Be some clients of a federation."""
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.identity.credentials import ClientIdentity
     from quorate.runs.federation.client import run_client
 
     made = recipe(*chosen)
@@ -82,8 +82,8 @@ def join(chosen: tuple[int, int, dict[str, Any]], folder: Path, numbers: range, 
 
 def federation(chosen: tuple[int, int, dict[str, Any]], folder: Path) -> dict[str, Any]:
     """Run a federation over gRPC, with two processes of clients."""
-    from quorate.engines.grpc.identity import provisioning
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
+    from quorate.network.identity import provisioning
+    from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation.server import run_server
 
     provisioning.init(folder / "net", hosts=["127.0.0.1:9"], port=9)

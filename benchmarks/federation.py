@@ -45,8 +45,6 @@ from quorate.core.settings import FederationSettings
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.servicer import grpc_server
@@ -55,6 +53,8 @@ from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply
 from quorate.federated.round_log import RoundLog
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.programs.federated import federated
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid

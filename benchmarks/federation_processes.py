@@ -35,7 +35,7 @@ def bare(folder: Path, count: int, rounds: int, port: int) -> None:
 def member(kind: str, identity: Path, recipe: Path, where: Path, data: Path, more: str) -> None:
     """Be a server or a client until the run is over."""
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # dies with the benchmark
-    from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+    from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
     from quorate.runs.federation.client import run_client
     from quorate.runs.federation.server import run_server
     from quorate.runs.recipe.recipe import load
@@ -80,7 +80,7 @@ def start(
     Returns:
         The run's result.
     """
-    from quorate.engines.grpc.identity import provisioning
+    from quorate.network.identity import provisioning
 
     host = "127.0.0.1"
     if netlab:

@@ -35,7 +35,7 @@ from random_events import free_port
 import quorate
 from quorate.cli import commands
 from quorate.core.tiers import Tier
-from quorate.engines.grpc.identity import provisioning
+from quorate.network.identity import provisioning
 from quorate.runs.language import model
 from quorate.runs.language.placement import Division, costs_of, divide, placement_of
 from quorate.runs.placement import plan

@@ -23,8 +23,8 @@ import numpy as np
 from figures import figure, run
 from random_events import free_port
 
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation import client, server
 from quorate.runs.federation.operators import Ports
 from quorate.runs.recipe.recipe import Recipe, parse

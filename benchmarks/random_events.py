@@ -30,8 +30,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: proce
 
 from figures import figure, run
 
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import final_model, run_folder
 from quorate.runs.federation import client, server
 from quorate.runs.federation.operators import Ports

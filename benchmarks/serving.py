@@ -25,8 +25,8 @@ import torch
 from figures import HERE, figure, run
 
 import quorate
-from quorate.engines.grpc.identity import provisioning
 from quorate.engines.serving.batching import BatchSettings
+from quorate.network.identity import provisioning
 from quorate.runs import final_model
 from quorate.runs.serving import roles
 

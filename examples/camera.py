@@ -10,8 +10,8 @@ from rich.live import Live
 from rich.table import Table
 
 import quorate
-from quorate.engines.grpc.identity import provisioning
 from quorate.engines.serving.batching import BatchSettings
+from quorate.network.identity import provisioning
 from quorate.runs.serving import roles
 from quorate.tasks.digits import digits
 

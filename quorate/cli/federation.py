@@ -42,7 +42,7 @@ from quorate.core.log import dated
 
 if TYPE_CHECKING:
     from quorate.engines.grpc.control_plane import Status  # needs gRPC
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
+    from quorate.network.identity.credentials import ServerIdentity
 
 app = typer.Typer(no_args_is_help=True)
 _CLIENTS, _TRAIN, _PREDICT = "Invite clients", "Train", "Predict privately"  # groups of commands
@@ -100,7 +100,7 @@ def serve(
     With a folder in place of the recipe, it runs all trainings whose recipes are put there, one after another.
     """
     require_installed()
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
+    from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs import run as runs
     from quorate.runs import run_folder, workloads
     from quorate.runs.federation import roles
@@ -177,7 +177,7 @@ def join(
 ) -> None:
     """Run a client of a federation until the run is finished; its data stays on this machine."""
     require_installed()
-    from quorate.engines.grpc.proxy import use_proxy
+    from quorate.network.proxy import use_proxy
     from quorate.runs import run as runs
     from quorate.runs.federation import roles
     from quorate.runs.federation.client import parse_part
@@ -242,8 +242,8 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
 
 def _operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:
     """Return the operator's identity, and the control port's address; None: those in the operator's bundle."""
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
     from quorate.network.addresses import format_address, parse_address
+    from quorate.network.identity.credentials import ClientIdentity
     from quorate.runs.federation.operators import control_address
 
     if (run is None) == (operator is None):

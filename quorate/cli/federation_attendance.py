@@ -47,8 +47,8 @@ def attend(
 ) -> None:
     """Stay connected, and take part in each training that this site's rules allow; its data stay on this machine."""
     require_installed()
-    from quorate.engines.grpc.proxy import use_proxy
-    from quorate.engines.grpc.signals import run_until_signal
+    from quorate.network.proxy import use_proxy
+    from quorate.network.signals import run_until_signal
     from quorate.runs.federation.attendance.attend import Attendant
 
     use_proxy(proxy)
@@ -67,7 +67,7 @@ def attend(
 
 
 def _page(address: str, attendant: Attendant, rules: Path, bundle: Path) -> AbstractContextManager[str]:
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.identity.credentials import ClientIdentity
     from quorate.runs.federation.pages import server, site_page
 
     shown = site_page.page(attendant.site, rules, ClientIdentity.load(bundle), lambda: attendant.connected)
@@ -76,7 +76,7 @@ def _page(address: str, attendant: Attendant, rules: Path, bundle: Path) -> Abst
 
 def _metrics(address: str, attendant: Attendant, bundle: Path) -> AbstractContextManager[str]:
     require("metrics", "prometheus_client")
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.identity.credentials import ClientIdentity
     from quorate.runs.federation import monitoring
 
     watched = monitoring.of_site(attendant.site, ClientIdentity.load(bundle), lambda: attendant.connected)

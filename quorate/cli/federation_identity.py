@@ -80,7 +80,7 @@ def init(
 ) -> None:
     """Create a federation: its certificate authorities, its server's certificates and an operator's bundle."""
     require_installed()
-    from quorate.engines.grpc.identity import provisioning
+    from quorate.network.identity import provisioning
 
     registry = provisioning.init(folder, name, host or (), port=port, control_port=control_port, days=days)
     write_output(f"federation `{name}`: {folder}; anyone with the private keys in it can add clients: keep it secret")
@@ -104,7 +104,7 @@ def request(
     If the bundle exists, the request renews its certificate.
     """
     require_installed()
-    from quorate.engines.grpc.identity import bundles
+    from quorate.network.identity import bundles
 
     bundle = out or Path(f"{name}.json")
     sent, fingerprint = bundles.request(bundle, name)
@@ -138,7 +138,7 @@ def invite(
 ) -> None:
     """Invite a client: create its bundle, one file with all that it needs to connect."""
     require_installed()
-    from quorate.engines.grpc.identity import provisioning
+    from quorate.network.identity import provisioning
 
     asked = None if request is None else _compared(request, name)
     invitation = provisioning.invite(folder, name, out, renew=renew, days=days, request=asked)
@@ -165,7 +165,7 @@ def _compared(path: Path, name: str) -> bytes:
     Raises:
         RecipeError: if it is another one.
     """
-    from quorate.engines.grpc.identity import bundles, x509
+    from quorate.network.identity import bundles, x509
 
     request = bundles.read_public(path)
     write_output(f"fingerprint of the request in {path}:")
@@ -185,8 +185,8 @@ def _compared(path: Path, name: str) -> bytes:
 def show(bundle: Annotated[Path, typer.Argument(help="A client's bundle.", show_default=False)]) -> None:
     """Show a bundle's client, server, expiry date and fingerprint."""
     require_installed()
-    from quorate.engines.grpc.identity import x509
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.identity import x509
+    from quorate.network.identity.credentials import ClientIdentity
 
     client = ClientIdentity.load(bundle)
     write_output(f"client `{client.name}`, number {client.number}, of federation `{client.federation}`")
@@ -198,8 +198,8 @@ def show(bundle: Annotated[Path, typer.Argument(help="A client's bundle.", show_
 def revoke(folder: Folder, name: Named) -> None:
     """Exclude a client for good; a running server disconnects it at once."""
     require_installed()
-    from quorate.engines.grpc.identity import provisioning
-    from quorate.engines.grpc.identity.client_registry import FILE
+    from quorate.network.identity import provisioning
+    from quorate.network.identity.client_registry import FILE
 
     number = provisioning.revoke(folder, name)
     write_output(f"client `{name}` ({number}) is revoked; its name and number can't be assigned again")
@@ -209,7 +209,7 @@ def revoke(folder: Folder, name: Named) -> None:
 def renew(folder: Folder, host: Hosts = None, days: Days = 730.0) -> None:
     """Issue new certificates for the server, and a new operator's bundle; clients keep theirs."""
     require_installed()
-    from quorate.engines.grpc.identity import provisioning
+    from quorate.network.identity import provisioning
 
     registry = provisioning.renew(folder, host or (), days)
     write_output(f"clients reach the server at {', '.join(registry.addresses)}; restart it to use its new certificates")
@@ -229,8 +229,8 @@ def list_clients(
 ) -> None:
     """List the clients, their state and the expiry dates of their certificates."""
     require_installed()
-    from quorate.engines.grpc.identity import client_registry
-    from quorate.engines.grpc.identity.expiry import days_left
+    from quorate.network.identity import client_registry
+    from quorate.network.identity.expiry import days_left
     from quorate.runs.federation import ended
 
     registry = client_registry.read(folder)

@@ -31,7 +31,7 @@ def relay(
 ) -> None:
     """Relay the messages of a private prediction between the federation's clients; it can't read them."""
     require_installed()
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
+    from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation import private_prediction
 
     with _stopped():
@@ -62,7 +62,7 @@ def predict(
     All must follow the protocol (semi-honest), and no two of clients 1, 2 and 3 may collude.
     """
     require_installed()
-    from quorate.engines.grpc.proxy import use_proxy
+    from quorate.network.proxy import use_proxy
     from quorate.runs import prediction_files
     from quorate.runs.federation import private_prediction
 

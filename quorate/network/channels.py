@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.proxy import proxy_options
 from quorate.network.frames import HEADER_BYTES, MAX_CHUNK
+from quorate.network.proxy import proxy_options
 
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
 

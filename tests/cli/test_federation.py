@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from quorate.cli import commands
-from quorate.engines.grpc.identity import client_registry
-from quorate.engines.grpc.identity.credentials import ClientIdentity
+from quorate.network.identity import client_registry
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run_folder
 from tests.commands import RECIPES, call, refusal, write_recipe
 

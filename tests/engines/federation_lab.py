@@ -13,8 +13,6 @@ import grpc
 import torch
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.protocol import (
     FROM_SERVERS,
     METHOD,
@@ -27,9 +25,11 @@ from quorate.engines.grpc.protocol import (
     ReplyHeader,
     RequestHeader,
 )
-from quorate.engines.grpc.serialization import Blob
 from quorate.network.channels import channel_options
 from quorate.network.frames import MessageHeader, frame, unframe
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.serialization import Blob
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.handshake import configuration
 from quorate.runs.federation.server import run_server

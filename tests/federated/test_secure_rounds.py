@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.engines.grpc.identity import provisioning
+from quorate.network.identity import provisioning
 from quorate.runs import final_model
 from quorate.runs.recipe.recipe import parse
 from tests.engines.federation_lab import RECIPE, create_identities, lab, run

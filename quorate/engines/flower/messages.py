@@ -1,6 +1,6 @@
 """Messages between server and clients over Flower: a checked header in JSON, and all tensors as one array of bytes.
 
-The layout of the array is that of `quorate/engines/grpc/serialization.py`. A broadcast is one object, which Flower
+The layout of the array is that of `quorate/network/serialization.py`. A broadcast is one object, which Flower
 stores once for all clients.
 """
 
@@ -15,8 +15,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field, ValidationError
 
 from quorate.core.messages import Message
-from quorate.engines.grpc.serialization import byte_ranges, deserialize, mismatch
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
+from quorate.network.serialization import byte_ranges, deserialize, mismatch
 
 PROTOCOL = 1
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"

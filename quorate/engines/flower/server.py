@@ -16,12 +16,12 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.engines import Recorder, stopped
 from quorate.engines.flower.messages import TaskHeader, request_id
 from quorate.engines.flower.nodes import NodeLimits, Nodes, PendingRequest
-from quorate.engines.grpc.serialization import Blob
 from quorate.engines.grpc.server_storage import ServerStore, StoredReply
 from quorate.engines.grpc.stored_rounds import StoredRounds
 from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.round_log import RoundLog
+from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 
 T = TypeVar("T")

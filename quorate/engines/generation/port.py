@@ -27,9 +27,9 @@ from quorate.engines.generation.protocol import (
     framed,
     hidden_of,
 )
-from quorate.engines.grpc import secure_server
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network import secure_server
 from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ServerIdentity
 
 _MOST = 64  # machines at a time
 _LOADING = 60.0  # seconds for which a machine may be silent while it loads its blocks

@@ -26,8 +26,8 @@ from quorate.engines.generation.protocol import (
     hidden_of,
     rows_of,
 )
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held, Rows

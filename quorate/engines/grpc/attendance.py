@@ -14,10 +14,10 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.protocol import SERVICE
-from quorate.engines.grpc.proxy import explained
 from quorate.network.channels import channel_options, is_foreign
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.proxy import explained
 
 METHOD = "Attend"
 WAIT = 15.0

@@ -17,9 +17,9 @@ from typing import Any
 from torch import Tensor
 
 from quorate.engines.grpc.protocol import RequestHeader
-from quorate.engines.grpc.serialization import Blob, map_tensor
 from quorate.federated import Request
 from quorate.network.frames import MalformedMessage
+from quorate.network.serialization import Blob, map_tensor
 
 _JOURNAL = ".held"  # suffix of the file that lists the chunks in a broadcast's file, one a line
 _LINE = re.compile("([0-9]{1,16}) ([0-9]{1,8}) ([0-9a-f]{64})")  # offset, bytes, SHA-256

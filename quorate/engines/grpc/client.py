@@ -29,8 +29,6 @@ from quorate.engines.grpc.client_runtime import ClientRuntime, run_request
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
 from quorate.engines.grpc.data_comparison import first_message
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.outage_log import OutageLog, about_last_run
 from quorate.engines.grpc.peers.exchange import PeerExchange
 from quorate.engines.grpc.protocol import (
     ALIVE,
@@ -54,9 +52,11 @@ from quorate.engines.grpc.protocol import (
     fitting,
 )
 from quorate.engines.grpc.renewal import keep_valid
-from quorate.engines.grpc.serialization import byte_ranges, map_bytes, mismatch
 from quorate.network.channels import channel_options, is_foreign
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import OutageLog, about_last_run
+from quorate.network.serialization import byte_ranges, map_bytes, mismatch
 from quorate.privacy.secure_aggregation import Refused
 
 _CLOCK_SECONDS = 30.0  # between two looks at the clock, which may be set, or stand still in a machine that sleeps

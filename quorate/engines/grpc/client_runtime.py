@@ -14,8 +14,8 @@ from quorate.core.trees import Tree
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import ReplyHeader, RequestHeader
-from quorate.engines.grpc.serialization import Blob, deserialize
 from quorate.federated import InMemoryReply, Request
+from quorate.network.serialization import Blob, deserialize
 from quorate.proofs.commitments import accepted_reply
 
 

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from quorate.core.trees import Tree, flatten
 from quorate.engines.grpc.broadcast import ChunkCache
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.serialization import Blob, load_tree, save_blob, save_tree
+from quorate.network.serialization import Blob, load_tree, save_blob, save_tree
 
 
 class ClientStore:

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.proxy import explained
 from quorate.network.frames import MalformedMessage, MessageHeader, unframe
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.proxy import explained
 
 
 class ServerUnreachable(Exception):

@@ -17,8 +17,8 @@ import grpc
 from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.channels import is_foreign
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 SERVICE = "quorate.Control"
 _REPLY_BYTES = 1 << 26  # at most

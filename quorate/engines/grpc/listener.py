@@ -16,10 +16,10 @@ import grpc
 from quorate.core.errors import RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import questions, renewal
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.protocol import METHOD, SERVICE
 from quorate.engines.grpc.questions import Reply
 from quorate.network.channels import channel_options
+from quorate.network.identity.credentials import ServerIdentity
 
 _GRACE = 0.2  # seconds that open calls have when a server ends
 _MOST_SHARED = 20_000  # calls at a time; a client has up to three

@@ -9,9 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from quorate.engines.grpc.identity.client_registry import number_and_predecessors
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions
+from quorate.network.identity.client_registry import number_and_predecessors
 
 _INVALID = "it has sent invalid messages"
 

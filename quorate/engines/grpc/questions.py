@@ -14,9 +14,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.protocol import SERVICE, Compared
 from quorate.network.channels import channel_options, is_foreign
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 
 METHOD = "Ask"
 _BYTES = 1 << 20  # of a question or an answer, at most

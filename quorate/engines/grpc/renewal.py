@@ -16,11 +16,11 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity import expiry, provisioning, x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity, by_hand
-from quorate.engines.grpc.identity.expiry import Reminders
 from quorate.engines.grpc.protocol import SERVICE
 from quorate.network.channels import channel_options
+from quorate.network.identity import expiry, provisioning, x509
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, by_hand
+from quorate.network.identity.expiry import Reminders
 
 T = TypeVar("T")
 METHOD = "Renew"

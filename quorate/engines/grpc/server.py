@@ -30,10 +30,8 @@ from quorate.engines import Recorder, stopped
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.contributions import Contributions
 from quorate.engines.grpc.control_plane import Status
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.places import Places
 from quorate.engines.grpc.protocol import ENOUGH_REPLIES, End, Refusal
-from quorate.engines.grpc.serialization import Blob
 from quorate.engines.grpc.server_storage import ServerStore, StoredReply
 from quorate.engines.grpc.servicer import grpc_server
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions, PendingRequest, SessionRules
@@ -42,6 +40,8 @@ from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.participants import CONNECTIONS, PARTICIPANT
 from quorate.federated.round_log import RoundLog
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 
 T = TypeVar("T")

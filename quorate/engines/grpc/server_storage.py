@@ -5,7 +5,7 @@ deleted after another transaction has dropped the name. Commits are written in t
 recorded after a commit is written after it. So a crash costs at most the end of a round whose replies are all stored,
 and nothing later is on the disk.
 
-What belongs to a client is stored under its registration (`quorate.engines.grpc.identity.client_registry`), so that the
+What belongs to a client is stored under its registration (`quorate.network.identity.client_registry`), so that the
 next client with the same number begins without it.
 """
 
@@ -30,9 +30,10 @@ from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
-from quorate.engines.grpc.identity.client_registry import number_and_predecessors, registration
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.serialization import (
+from quorate.network.frames import MalformedMessage, Spec
+from quorate.network.identity.client_registry import number_and_predecessors, registration
+from quorate.network.serialization import (
     byte_ranges,
     deserialize,
     load_tree,
@@ -41,7 +42,6 @@ from quorate.engines.grpc.serialization import (
     sync_file,
     sync_folder,
 )
-from quorate.network.frames import MalformedMessage, Spec
 
 T = TypeVar("T")
 _SCHEMA = """

@@ -16,7 +16,6 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import facts_of, other_code, recipe_problem, version_problem
 from quorate.engines.grpc.data_comparison import compared
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import (
     ALIVE,
@@ -31,11 +30,12 @@ from quorate.engines.grpc.protocol import (
     RequestState,
     Welcome,
 )
-from quorate.engines.grpc.serialization import byte_ranges, mismatch
 from quorate.engines.grpc.server_storage import PartialReply, stored_reply
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions, SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
 from quorate.network.frames import MalformedMessage, unframe
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.serialization import byte_ranges, mismatch
 
 _NOT_NEEDED = "the server does not need it any more"
 

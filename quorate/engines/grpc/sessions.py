@@ -17,13 +17,13 @@ from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.control_plane import ClientStatus
-from quorate.engines.grpc.identity.client_registry import registration
 from quorate.engines.grpc.peers.directory import PeerDirectory
 from quorate.engines.grpc.protocol import Refusal, RequestState
 from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server_storage import PartialReply, StoredReply
 from quorate.engines.grpc.stream import ClientStream
 from quorate.federated import ClientFailure, Request
+from quorate.network.identity.client_registry import registration
 from quorate.tasks.data.description import Description
 
 _REMEMBERED = 64  # settled requests of a client, whose late messages are no violation

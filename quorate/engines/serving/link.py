@@ -20,7 +20,6 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message, size_in_bytes
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.serving.answer import Answer
 from quorate.engines.serving.protocol import (
     DESCRIBE,
@@ -38,6 +37,7 @@ from quorate.engines.serving.protocol import (
 )
 from quorate.network.channels import is_foreign
 from quorate.network.frames import unframe
+from quorate.network.identity.credentials import ClientIdentity
 
 _FINAL = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION)
 _PING_TIMEOUT = 5.0  # seconds

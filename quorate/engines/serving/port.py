@@ -19,8 +19,6 @@ from typing import Any, NamedTuple
 import grpc
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.grpc import secure_server
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.serving.activation_codec import ActivationCodec
 from quorate.engines.serving.answer import Answer, joined
 from quorate.engines.serving.batching import Batcher, BatchSettings, Busy
@@ -41,7 +39,9 @@ from quorate.engines.serving.protocol import (
     unpack,
 )
 from quorate.engines.serving.tier import Tier
+from quorate.network import secure_server
 from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.training.activations import Activations, size_of
 
 _KEPT = 128  # answers

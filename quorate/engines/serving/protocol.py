@@ -14,9 +14,9 @@ from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.serialization import Blob, byte_ranges, deserialize, mismatch
 from quorate.network import channels
 from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
+from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch
 from quorate.training.activations import size_of
 from quorate.training.inference_units import InferenceUnits
 

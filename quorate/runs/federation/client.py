@@ -20,13 +20,13 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.client import ClientTask, client_of
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     columns_of,

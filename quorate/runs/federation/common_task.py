@@ -24,11 +24,11 @@ from quorate.core.errors import DataError, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import reply_of, report
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.private_counts import charges, deviation, told
 from quorate.runs.privacy_ledger import LEDGER, charge_before, path_of
 from quorate.runs.recipe.recipe import Recipe, resolve

@@ -7,9 +7,9 @@ from typing import Any
 
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.control_plane import Status
-from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.federated.comparison import participation_counts
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation import relayed_server
 from quorate.runs.federation.handshake import Log, log_to_stderr

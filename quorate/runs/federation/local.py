@@ -16,11 +16,11 @@ from typing import Any
 from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
 from quorate.engines.grpc.connection import ClientRejected
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
 from quorate.network.addresses import format_address
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import roles
 from quorate.runs.federation.client import run_client

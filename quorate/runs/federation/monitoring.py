@@ -22,15 +22,15 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.metrics_core import GaugeMetricFamily
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.federated.round_log import read_rounds
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.attendance.site import Site
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.pages.followed import Followed
 from quorate.runs.federation.queue.entries import Queue
-from quorate.runs.http_server import LimitedServer, in_background
 
 _LOCAL = "127.0.0.1"
 _CONNECTIONS = 16

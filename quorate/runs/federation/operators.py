@@ -13,9 +13,9 @@ from typing import Any
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import typed
 from quorate.engines.grpc.control_plane import ControlHandlers, Status, control_server
-from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.identity.expiry import Reminders, days_left
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.identity.expiry import Reminders, days_left
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.reminders import INTERVAL, remind

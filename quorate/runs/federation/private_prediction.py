@@ -19,7 +19,6 @@ from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.settings import FederationSettings, RecordSettings
 from quorate.engines import NullRecorder
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.members import Ranks
@@ -28,9 +27,10 @@ from quorate.engines.grpc.relay.protocol import Finished
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.relay.servicer import RelayServicer
 from quorate.engines.grpc.sessions import SessionRules
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.engines.trace import Trace
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.privacy.private_prediction.protocol import require_inputs
 from quorate.programs.private_prediction.roles import CLIENT, OWNER, RANKS, Offer, Outcome, private_prediction
 from quorate.runs.federation.handshake import Log, log_to_stderr

@@ -11,8 +11,8 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.prng import Rand
-from quorate.engines.grpc.identity.client_registry import Registry
 from quorate.engines.grpc.relay.members import Ranks
+from quorate.network.identity.client_registry import Registry
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
 from quorate.training.training import Training

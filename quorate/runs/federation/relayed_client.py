@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.outage_log import about_last_run
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.protocol import Finished
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.engines.trace import Trace
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import about_last_run
+from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import NOT_COMPARED, columns_of, comparison_of, configuration, fingerprints
 from quorate.runs.federation.common_task import require_settled

@@ -16,14 +16,14 @@ from typing import Any
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import typed
 from quorate.engines.grpc.control_plane import ControlHandlers
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.relay.servicer import RelayServicer
 from quorate.engines.grpc.server import Stopped
 from quorate.engines.grpc.sessions import SessionRules
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.engines.trace import Trace
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import columns_of, configuration, description_of, fingerprints

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from quorate.core.files import typed
 from quorate.core.log import Problem
-from quorate.engines.grpc.identity import expiry, x509
-from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.identity.expiry import Reminders
+from quorate.network.identity import expiry, x509
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.identity.expiry import Reminders
 from quorate.runs.federation.handshake import Log
 
 INTERVAL = 3600.0

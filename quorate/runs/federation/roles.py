@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs.federation import client, relayed_client, relayed_server, server
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports

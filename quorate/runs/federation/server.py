@@ -16,18 +16,18 @@ from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.log import Problem
 from quorate.engines.grpc.control_plane import ControlHandlers
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.protocol import Refusal, differing
 from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server import FederationServer, Stopped, inform_absent_clients
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.servicer import grpc_server
 from quorate.engines.grpc.sessions import SessionRules
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.engines.trace import Trace
 from quorate.federated.audits import require_data
 from quorate.federated.comparison import COMPARING
 from quorate.federated.remote_evaluation import compare
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import (
     WAITING,

@@ -31,8 +31,8 @@ except ImportError as error:
     raise RunError(f"Flower is not installed here: {error}", "pip install 'quorate-ml[flower]'") from error
 
 from quorate.engines.flower.messages import read_record, read_tensors, require_fitting
-from quorate.engines.grpc.serialization import Blob
 from quorate.network.frames import Count, MalformedMessage, MessageHeader, Specs
+from quorate.network.serialization import Blob
 from quorate.runs.flower.apps import client_app as client_app
 from quorate.runs.flower.apps import server_app as server_app
 

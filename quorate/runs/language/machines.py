@@ -64,8 +64,8 @@ def _leader(asked: Asked) -> Iterator[Running]:
     """Answer requests with the help of others, as `placement.json` says."""
     from quorate.engines.generation.chain import Chain
     from quorate.engines.generation.port import LeaderPort
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
     from quorate.network.addresses import format_address, parse_address
+    from quorate.network.identity.credentials import ServerIdentity
 
     assert asked.identity is not None
     own = ServerIdentity.load(asked.identity)
@@ -92,7 +92,7 @@ def _leader(asked: Asked) -> Iterator[Running]:
 def _worker(asked: Asked) -> Iterator[Running]:
     """Compute blocks for a leader, until it is stopped."""
     from quorate.engines.generation.worker import Worker
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
+    from quorate.network.identity.credentials import ClientIdentity
 
     assert asked.invitation is not None
     digest = model.digest(asked.run)

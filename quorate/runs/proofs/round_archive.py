@@ -15,11 +15,11 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, Ragged, size_in_bytes
 from quorate.core.trees import Tree, branch, leaf
-from quorate.engines.grpc.serialization import load_tree, save_tree
 from quorate.federated import InMemoryReply, Reply
 from quorate.federated.client import Client
 from quorate.federated.protected_updates import NAME
 from quorate.federated.round_log import Publish
+from quorate.network.serialization import load_tree, save_tree
 from quorate.proofs.commitments import CLIENT_FILE, Commitments, CommittedRound, accepted_reply
 
 FOLDER = "replies"

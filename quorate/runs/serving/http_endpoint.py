@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import to_json
 from quorate.engines.serving.batching import Busy
 from quorate.network.addresses import parse_address
-from quorate.runs.http_server import LimitedServer
+from quorate.network.http_server import LimitedServer
 from quorate.runs.serving import request_body
 from quorate.runs.serving.service import Overdue, Prediction, Service
 

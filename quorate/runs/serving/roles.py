@@ -125,9 +125,9 @@ def _tier(name: str, final: Final, following: NextSettings | None, log: Log) -> 
     if following is None:
         yield Tier(name, units)
         return
-    from quorate.engines.grpc.identity.credentials import ClientIdentity
     from quorate.engines.serving.link import Link
     from quorate.engines.serving.protocol import activation_limit
+    from quorate.network.identity.credentials import ClientIdentity
 
     cut = cut_of(final.run, units, name, following.cut, following.codec)
     codec, identity = ActivationCodec(cut.codec, _seed(final)), ClientIdentity.load(following.invitation)
@@ -186,9 +186,9 @@ def tier_for_others(
     Raises:
         QuorateError: if the model can't be loaded or cut, or the server can't listen.
     """
-    from quorate.engines.grpc.identity.credentials import ServerIdentity
     from quorate.engines.serving.port import TierPort
     from quorate.network.addresses import format_address, parse_address
+    from quorate.network.identity.credentials import ServerIdentity
 
     own = ServerIdentity.load(identity)
     host, given_port = parse_address(listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)

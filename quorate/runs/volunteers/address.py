@@ -6,8 +6,8 @@ import re
 from typing import NamedTuple
 
 from quorate.core.errors import RecipeError
-from quorate.engines.grpc.identity import x509
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.identity import x509
 
 _DIGITS = 32  # hexadecimal ones, which are 128 bits
 _EXAMPLE = "quorate volunteer join train.example.org:9094/7d1f0c..., the whole line of the organiser"

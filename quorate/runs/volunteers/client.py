@@ -23,11 +23,11 @@ from quorate.core.files import private_folder, write_atomically
 from quorate.core.log import Problem
 from quorate.core.version import VERSION
 from quorate.engines.grpc.connection import ClientRejected
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.protocol import PROTOCOL as TRAINING_PROTOCOL
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.network.addresses import format_address
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs.federation.client import partitioned_training, run_with_task
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated
 from quorate.runs.recipe import recipe as recipes

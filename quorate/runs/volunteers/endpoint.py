@@ -15,9 +15,9 @@ from pydantic import BaseModel
 from quorate.core.files import to_json, write_atomically, write_json
 from quorate.core.version import VERSION
 from quorate.engines.grpc.control_plane import Status
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.protocol import PROTOCOL as TRAINING_PROTOCOL
 from quorate.engines.grpc.server import FederationServer
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs.federation.operators import with_registry
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import metrics_path

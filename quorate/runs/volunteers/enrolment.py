@@ -14,8 +14,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import client_registry, provisioning, x509
-from quorate.engines.grpc.identity.client_registry import Registry
+from quorate.network.identity import client_registry, provisioning, x509
+from quorate.network.identity.client_registry import Registry
 from quorate.runs.volunteers.limits import RateLimit
 from quorate.runs.volunteers.messages import MAX_NAME, Certificate, Enrolled, Enrolment, Known
 from quorate.runs.volunteers.places import VolunteerPlaces

@@ -11,8 +11,8 @@ from typing import BinaryIO, TypeVar
 from urllib.parse import quote
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.grpc.identity import x509
 from quorate.network.addresses import format_address
+from quorate.network.identity import x509
 from quorate.runs.volunteers import messages
 from quorate.runs.volunteers.address import JoinAddress
 from quorate.runs.volunteers.messages import MAX_ANSWER, M

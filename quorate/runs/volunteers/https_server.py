@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.runs.http_server import LimitedServer
+from quorate.network.http_server import LimitedServer
 from quorate.runs.volunteers.enrolment import TooMany
 from quorate.runs.volunteers.limits import network_of
 from quorate.runs.volunteers.messages import MAX_REQUEST, Refusal

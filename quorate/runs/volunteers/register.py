@@ -13,8 +13,8 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from quorate.core.errors import DataError
 from quorate.core.files import write_atomically
-from quorate.engines.grpc.identity import client_registry
-from quorate.engines.grpc.identity.client_registry import Registry
+from quorate.network.identity import client_registry
+from quorate.network.identity.client_registry import Registry
 
 FILE = "volunteers.json"
 

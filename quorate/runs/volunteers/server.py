@@ -18,11 +18,11 @@ from quorate.core import units
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import ComparisonSettings
-from quorate.engines.grpc.identity import client_registry, provisioning
-from quorate.engines.grpc.identity.client_registry import Registry
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.server import FederationServer
 from quorate.network.addresses import parse_address
+from quorate.network.identity import client_registry, provisioning
+from quorate.network.identity.client_registry import Registry
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import server as federation
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated

@@ -24,9 +24,9 @@ from quorate.engines.flower.messages import (
     to_record,
 )
 from quorate.engines.grpc.protocol import Failed, ReplyHeader
-from quorate.engines.grpc.serialization import Blob
 from quorate.federated.round_log import read_rounds
 from quorate.network.frames import MalformedMessage
+from quorate.network.serialization import Blob
 from quorate.runs import run
 from quorate.runs.flower import apps
 from quorate.runs.flower.project import write_app

@@ -10,8 +10,8 @@ from quorate.core.errors import RunError
 from quorate.engines.generation.chain import Chain, Stage
 from quorate.engines.generation.port import LeaderPort
 from quorate.engines.generation.worker import Worker
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.tasks.language.generation import Continuation, Sampling, tokens_after
 from quorate.tasks.language.model import Gpt
 from tests.commands import until

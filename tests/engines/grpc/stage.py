@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from quorate.engines import NullRecorder
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.servicer import grpc_server
@@ -19,6 +18,7 @@ from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
 from quorate.federated import Request, Server
 from quorate.federated.round_log import RoundLog
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs.federation.handshake import configuration
 from tests.engines.federation_lab import Lab, recipe
 

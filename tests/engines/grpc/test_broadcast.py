@@ -5,8 +5,8 @@ import torch
 
 from quorate.engines.grpc.broadcast import ChunkCache, CorruptedChunk, PartialRequest
 from quorate.engines.grpc.protocol import RequestHeader
-from quorate.engines.grpc.serialization import Blob
 from quorate.network.frames import MalformedMessage
+from quorate.network.serialization import Blob
 
 
 def request(*values: float) -> tuple[RequestHeader, Blob]:

@@ -7,7 +7,7 @@ import torch
 from quorate.core.trees import leaf
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.serialization import Blob
+from quorate.network.serialization import Blob
 
 
 def stored(folder: Path, value: float) -> tuple[ClientStore, ReplyHeader]:

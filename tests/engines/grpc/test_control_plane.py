@@ -22,8 +22,8 @@ from quorate.engines.grpc.control_plane import (
     stop,
     to_json,
 )
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 STATUS = Status(
     run="runs/a",

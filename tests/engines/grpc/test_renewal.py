@@ -13,9 +13,9 @@ from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import listener, questions, renewal
-from quorate.engines.grpc.identity import client_registry, expiry, provisioning, x509
-from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.engines.grpc.questions import Answer, Question
+from quorate.network.identity import client_registry, expiry, provisioning, x509
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 SETTINGS = FederationSettings()
 

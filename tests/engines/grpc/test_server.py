@@ -11,9 +11,9 @@ import torch
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.grpc import server as grpc_engine
-from quorate.engines.grpc.identity import provisioning
 from quorate.engines.grpc.protocol import NO_REQUEST, Failed, Piece, RequestState
 from quorate.engines.grpc.server_storage import PartialReply
+from quorate.network.identity import provisioning
 from quorate.runs import run as runs
 from quorate.runs.federation.client import run_client
 from tests.engines.federation_lab import (

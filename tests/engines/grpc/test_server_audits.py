@@ -16,8 +16,8 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.engines.grpc.connection import ClientRejected
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.federated.round_log import excluded_clients, read_rounds
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.proofs.commitments import CLIENT_FILE, FILE
 from quorate.runs import run as runs
 from quorate.runs.federation.client import run_client

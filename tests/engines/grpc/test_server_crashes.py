@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from quorate.core.jsonl import read_lines
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run as runs
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.server import run_server

@@ -11,7 +11,7 @@ import pytest
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc import server as grpc_engine
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run as runs
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe, parse

@@ -14,11 +14,11 @@ import torch
 from quorate.core.errors import RunError
 from quorate.core.trees import leaf
 from quorate.engines.grpc import server_storage
-from quorate.engines.grpc.identity.client_registry import registration
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.serialization import Blob, save_blob
 from quorate.engines.grpc.server_storage import BackgroundWriter, PartialReply, ServerStore, StoredReply
 from quorate.network.frames import MalformedMessage
+from quorate.network.identity.client_registry import registration
+from quorate.network.serialization import Blob, save_blob
 
 PIECE = 1 << 17  # bytes: more than are written without a thread
 CONTENT = os.urandom(5 * PIECE + 7)

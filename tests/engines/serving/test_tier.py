@@ -13,8 +13,6 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.serving import tier
 from quorate.engines.serving.activation_codec import ActivationCodec
 from quorate.engines.serving.answer import Answer
@@ -24,6 +22,8 @@ from quorate.engines.serving.link import Link
 from quorate.engines.serving.port import RecentAnswers, TierPort
 from quorate.engines.serving.protocol import MAX_SAMPLES, activation_limit, channel_options
 from quorate.engines.serving.tier import EarlyExit, NextTier, Tier
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.tasks import Data, Task
 from quorate.training.inference_units import InferenceUnits
 from tests.commands import until

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.keys import Signer
-from quorate.engines.grpc.identity.credentials import ClientIdentity
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.privacy.secure_aggregation import Refused
 from quorate.privacy.secure_aggregation._members import accept_card, make_card, require_member
 from tests.engines.federation_lab import create_identities

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.relay.server import RelayServer
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation import ranks
 from quorate.runs.federation.relayed_client import run_rank
 from quorate.runs.federation.relayed_server import run_server

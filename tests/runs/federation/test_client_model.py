@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from torch.nn.utils import parameters_to_vector
 
-from quorate.engines.grpc.serialization import load_tree
+from quorate.network.serialization import load_tree
 from quorate.runs import final_model
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 

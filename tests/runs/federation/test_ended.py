@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import ended
 from quorate.runs.federation.client import run_client

@@ -8,8 +8,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation import monitoring
 from quorate.runs.federation.attendance.site import Site, Training, now
 from quorate.runs.federation.queue.entries import Queue

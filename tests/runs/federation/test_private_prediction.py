@@ -10,7 +10,7 @@ import torch
 
 from quorate.core.errors import RunError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.programs.private_prediction.roles import Offer
 from quorate.runs.federation.private_prediction import participate, relay_once, require_role
 from tests.engines.federation_lab import create_identities, run

@@ -10,12 +10,12 @@ import tomli_w
 import torch
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.relay.protocol import Envelope
 from quorate.engines.grpc.relay.router import Router
-from quorate.engines.grpc.serialization import specs_of
 from quorate.engines.grpc.server import Stopped
 from quorate.network.frames import frame
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.serialization import specs_of
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
 from quorate.runs.federation.relayed_client import run_rank

@@ -4,9 +4,9 @@ import datetime
 
 import pytest
 
-from quorate.engines.grpc.identity import provisioning, x509
-from quorate.engines.grpc.identity.credentials import ServerIdentity
-from quorate.engines.grpc.identity.expiry import Reminders
+from quorate.network.identity import provisioning, x509
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.identity.expiry import Reminders
 from quorate.runs.federation.reminders import _due
 
 

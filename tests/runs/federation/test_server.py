@@ -8,8 +8,8 @@ import pytest
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.engines.grpc import control_plane
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import client, operators, server
 from quorate.runs.recipe.recipe import load, parse

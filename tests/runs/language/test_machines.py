@@ -8,8 +8,8 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.core.tiers import Tier
-from quorate.engines.grpc.identity import provisioning
 from quorate.engines.serving.batching import BatchSettings
+from quorate.network.identity import provisioning
 from quorate.runs.language import model
 from quorate.runs.language.client import text_from
 from quorate.runs.language.placement import Division, placement_of

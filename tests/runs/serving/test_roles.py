@@ -14,8 +14,8 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.engines.grpc.identity import provisioning
 from quorate.engines.serving.batching import BatchSettings
+from quorate.network.identity import provisioning
 from quorate.runs import final_model
 from quorate.runs.placement import plan
 from quorate.runs.placement.plan import Placement, TierUnits

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, RunError
-from quorate.engines.grpc.identity import client_registry, provisioning, x509
-from quorate.engines.grpc.identity.credentials import AccessDenied, ServerIdentity
+from quorate.network.identity import client_registry, provisioning, x509
+from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 from quorate.runs.volunteers import enrolment, register
 from quorate.runs.volunteers.enrolment import MAX_NAME, Enroller, TooMany
 from quorate.runs.volunteers.messages import Enrolment

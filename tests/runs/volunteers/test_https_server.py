@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import provisioning, x509
+from quorate.network.identity import provisioning, x509
 from quorate.runs.volunteers import enrolment_client, https_server, messages
 from quorate.runs.volunteers.address import JoinAddress, code_of
 from quorate.runs.volunteers.enrolment import TooMany

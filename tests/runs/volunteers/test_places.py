@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import provisioning, x509
 from quorate.engines.grpc.server_storage import StoredReply
+from quorate.network.identity import provisioning, x509
 from quorate.runs.volunteers import credits
 from quorate.runs.volunteers.enrolment import Enroller
 from quorate.runs.volunteers.messages import Enrolment

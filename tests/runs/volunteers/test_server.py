@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from quorate.core.errors import DataError, RecipeError, RunError
-from quorate.engines.grpc.identity import provisioning
+from quorate.network.identity import provisioning
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load, parse
 from quorate.runs.volunteers import client, server

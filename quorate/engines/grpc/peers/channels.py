@@ -9,13 +9,13 @@ from typing import Any
 import grpc
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.peers.credentials import HOST
 from quorate.engines.grpc.peers.download import ChunkNotHeld, PeerFailed
 from quorate.engines.grpc.peers.port import METHOD, SERVICE
 from quorate.engines.grpc.peers.protocol import Peer
 from quorate.network.addresses import format_address
 from quorate.network.channels import channel_options
+from quorate.network.identity.credentials import ClientIdentity
 
 
 class PeerChannels:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.identity.x509 import KeyPair
 from quorate.engines.grpc.peers.protocol import PortCredentials
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.identity.x509 import KeyPair
 
 HOST = "peer.invalid"
 """The name in the certificates of all ports; who connects compares the signature instead."""

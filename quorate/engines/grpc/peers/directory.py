@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.log import Problem
 from quorate.engines.grpc.broadcast import Broadcast
-from quorate.engines.grpc.identity import x509
 from quorate.engines.grpc.peers.addresses import Address, may_connect, remote_address
 from quorate.engines.grpc.peers.credentials import HOST, require_client
 from quorate.engines.grpc.peers.plan import plan
@@ -31,6 +30,7 @@ from quorate.engines.grpc.peers.protocol import (
 from quorate.engines.grpc.protocol import NO_REQUEST, RequestState
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.frames import MalformedMessage, MessageHeader
+from quorate.network.identity import x509
 
 _CHECK_SECONDS = 3.0  # for the connection to a client's port
 REFUSAL_SECONDS = 0.5

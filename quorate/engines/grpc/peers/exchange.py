@@ -10,7 +10,6 @@ from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import ChunkCache, PartialRequest, chunk_numbers
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.peers.addresses import Address, local_addresses, may_connect
 from quorate.engines.grpc.peers.channels import PeerChannels
 from quorate.engines.grpc.peers.credentials import PortIdentity, port_identity, require_client
@@ -27,6 +26,7 @@ from quorate.engines.grpc.peers.protocol import (
     Refused,
 )
 from quorate.network.frames import MalformedMessage, MessageHeader
+from quorate.network.identity.credentials import ClientIdentity
 
 _RATE = 1 << 17  # bytes in a second, below which a client counts as too slow
 _SUSPENSION = 300.0  # seconds for which a client that has failed is not asked again

@@ -16,12 +16,12 @@ import grpc
 
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import ChunkLocation, PartialRequest
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.peers.addresses import Address
 from quorate.engines.grpc.peers.credentials import PortIdentity
 from quorate.network.addresses import format_address
 from quorate.network.channels import channel_options
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
 
 SERVICE, METHOD = "quorate.Peer", "Chunk"
 PATIENCE = 2.0

@@ -21,8 +21,6 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
 from quorate.engines.grpc.data_comparison import Compare, first_message
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.outage_log import OutageLog
 from quorate.engines.grpc.protocol import (
     KEEPALIVE,
     METHOD,
@@ -58,6 +56,8 @@ from quorate.engines.grpc.renewal import while_renewing
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.channels import channel_options, is_foreign
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import OutageLog
 
 _FAREWELL_SECONDS = 2.0  # for the server to receive a client's last message
 _AGAIN = "when the server's run is resumed, the same command continues from the last checkpoint"

@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from quorate.core.errors import DataError, RunError
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.relay.protocol import SignedKey
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
 
 _KEY_BYTES = 32
 

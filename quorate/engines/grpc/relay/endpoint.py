@@ -22,8 +22,8 @@ from quorate.core.messages import RAGGED_BYTES, Message, Ragged, described
 from quorate.core.node import Departed
 from quorate.engines.grpc.relay.encryption import PairCipher
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
-from quorate.engines.grpc.serialization import Blob, byte_ranges, deserialize, mismatch, specs_of
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec
+from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch, specs_of
 
 _NAME = "message"
 _AHEAD = 1  # messages of a sender and tag, like one that was received before, that are received before they are due

@@ -9,9 +9,9 @@ from math import prod
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
-from quorate.engines.grpc.serialization import byte_ranges
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
+from quorate.network.serialization import byte_ranges
 
 _HEADER_BYTES = 1 << 14  # at most; they don't count against the window
 _MOST_ENTRIES = 1 << 48  # of a tensor

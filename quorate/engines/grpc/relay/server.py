@@ -19,7 +19,6 @@ from quorate.core.settings import RecordSettings
 from quorate.core.trees import Tree
 from quorate.engines import Recorder
 from quorate.engines.grpc.control_plane import Status
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.protocol import End, Failed, Refusal
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.members import Member, Ranks, common_step
@@ -42,6 +41,7 @@ from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.sessions import SessionRules, pause
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
+from quorate.network.identity.credentials import ServerIdentity
 
 _TICK = 0.1  # seconds between two checks of the timeouts
 _REMIND = 60.0  # seconds between two lines about clients that are missing

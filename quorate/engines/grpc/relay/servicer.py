@@ -11,7 +11,6 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import facts_of, other_code, recipe_problem, version_problem
 from quorate.engines.grpc.data_comparison import compared
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.protocol import KEEPALIVE, Hello, Refusal, Welcome
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import FROM_CLIENT, Acknowledgement, Admission, Attendance
@@ -19,6 +18,7 @@ from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
 from quorate.network.frames import MalformedMessage, unframe
+from quorate.network.identity.credentials import ServerIdentity
 
 
 class RelayServicer:

@@ -15,9 +15,9 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
 from quorate.engines.grpc.attendance import Connection, Decision, Notice, Rejected, Report
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.outage_log import OutageLog
 from quorate.engines.grpc.renewal import while_renewing
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import OutageLog
 from quorate.runs.federation.attendance import rules as rule_files
 from quorate.runs.federation.attendance import violations, work
 from quorate.runs.federation.attendance.processes import Processes

@@ -13,9 +13,9 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import parsed_toml, sha256_of
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.engines.grpc.signals import run_until_signal
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs.federation.attendance import violations
 from quorate.runs.federation.attendance.officer import report as officer_report
 from quorate.runs.federation.attendance.rules import Rules

@@ -16,10 +16,10 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import parsed_toml, read_text, typed
 from quorate.core.jsonl import read_lines
 from quorate.core.version import VERSION
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.federated.round_log import FILE as ROUNDS
 from quorate.federated.round_log import read_rounds
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.pages import markup
 from quorate.runs.federation.pages.alerts import SOON, expiry, is_recent, just_now, named

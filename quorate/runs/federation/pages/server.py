@@ -28,9 +28,9 @@ from markupsafe import Markup
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_server import LimitedServer, in_background
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.pages import markup
-from quorate.runs.http_server import LimitedServer, in_background
 
 _LOCAL = "127.0.0.1"
 _CONNECTIONS = 32

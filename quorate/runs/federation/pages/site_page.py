@@ -11,8 +11,8 @@ from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import typed
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.attendance import rules as rule_files
 from quorate.runs.federation.attendance.rules import Rules
 from quorate.runs.federation.attendance.rules_in_words import sentences

@@ -11,7 +11,7 @@ from typing import Any
 
 from quorate.core.log import Problem
 from quorate.engines.grpc.attendance import WAIT, Decision, Notice, Offer, Report
-from quorate.engines.grpc.identity.client_registry import Registry
+from quorate.network.identity.client_registry import Registry
 from quorate.runs.federation.queue.entries import now
 
 _OVER = 50  # trainings of which clients learn why they have ended

@@ -14,10 +14,10 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import attendance
 from quorate.engines.grpc.attendance import Offer
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.listener import shared_port
-from quorate.engines.grpc.signals import run_until_signal
 from quorate.federated import NoClientsLeft
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports, listening_log

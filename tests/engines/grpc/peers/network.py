@@ -11,13 +11,13 @@ import torch
 
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import Broadcast, ChunkCache, PartialRequest
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.peers.credentials import port_identity
 from quorate.engines.grpc.peers.port import ChunkPort
 from quorate.engines.grpc.peers.protocol import Peer
-from quorate.engines.grpc.serialization import Blob
 from quorate.federated import Request
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.serialization import Blob
 
 AUTHORITY = x509.authority("ours", 30)
 LOCAL = ip_address("127.0.0.1")

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.engines.grpc.identity import x509
 from quorate.engines.grpc.peers.credentials import port_identity, require_client
+from quorate.network.identity import x509
 from tests.engines.grpc.peers.network import AUTHORITY, client
 
 

@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from quorate.engines.grpc import server as grpc_engine
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity
-from quorate.engines.grpc.identity.x509 import fingerprint
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.protocol import FROM_SERVERS, PORT, Refused
 from quorate.engines.grpc.protocol import PROTOCOL, Failed, Hello, Ready
 from quorate.network.frames import unframe
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.identity.x509 import fingerprint
 from quorate.runs.federation.handshake import configuration
 from tests.engines.federation_lab import ScriptedClient, create_identities, lab, recipe, run
 

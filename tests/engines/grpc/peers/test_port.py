@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.identity import x509
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.channels import PeerChannels
 from quorate.engines.grpc.peers.directory import is_reachable
 from quorate.engines.grpc.peers.download import ChunkNotHeld, PeerFailed
+from quorate.network.identity import x509
 from tests.engines.grpc.peers.network import LOCAL, broadcast, client, content, partial, serving
 
 REQUEST = broadcast(3)

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.errors import DataError, RunError
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity
 from quorate.engines.grpc.relay.encryption import KeyAgreement
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity
 
 RUN = "0" * 32
 

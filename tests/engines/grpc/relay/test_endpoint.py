@@ -10,8 +10,8 @@ from quorate.core.messages import Ragged
 from quorate.core.node import Departed
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
-from quorate.engines.grpc.serialization import specs_of
 from quorate.network.frames import MalformedMessage
+from quorate.network.serialization import specs_of
 from tests.engines.grpc.relay.ranks import CHUNK, endpoints
 from tests.tiny import randn
 

@@ -6,9 +6,9 @@ import torch
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
 from quorate.engines.grpc.relay.router import Router
-from quorate.engines.grpc.serialization import specs_of
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, Spec, frame
+from quorate.network.serialization import specs_of
 
 CHUNK = 1 << 12
 SPEC = specs_of({"message": (torch.zeros(3), torch.zeros(1, dtype=torch.int64))})[0]

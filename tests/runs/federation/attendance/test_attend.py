@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.engines.grpc.attendance import Notice, Offer
-from quorate.engines.grpc.identity import provisioning
+from quorate.network.identity import provisioning
 from quorate.runs.federation.attendance.attend import Attendant
 from quorate.runs.federation.attendance.site import Training, now
 

@@ -12,8 +12,8 @@ import pytest
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.attendance.site import Site, Training, now
 from quorate.runs.federation.pages import operator_page, site_page
 from quorate.runs.federation.queue.entries import Queue

@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ServerIdentity
 from quorate.engines.grpc.server import FederationServer
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.attendance import attend, work
 from quorate.runs.federation.attendance.attend import Attendant

@@ -6,16 +6,17 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc import proxy, renewal
+from quorate.engines.grpc import renewal
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.connection import reason_of
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.engines.grpc.relay.client import RelayClient
+from quorate.network import proxy
 from quorate.network.channels import channel_options
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from tests.engines.grpc.connect_proxy import connect_proxy
 
 SETTINGS = FederationSettings(reconnect=0.01, reconnect_most=0.02)

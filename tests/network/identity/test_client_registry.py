@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.engines.grpc.identity import client_registry
-from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry
+from quorate.network.identity import client_registry
+from quorate.network.identity.client_registry import RegisteredClient, Registry
 
 LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
 MEMBER = RegisteredClient(name="a", fingerprint="0" * 64, expires=LATER)

@@ -5,8 +5,8 @@ from math import inf
 import pytest
 
 from quorate.core.log import Problem
-from quorate.engines.grpc import outage_log
-from quorate.engines.grpc.outage_log import OutageLog
+from quorate.network import outage_log
+from quorate.network.outage_log import OutageLog
 
 
 @pytest.mark.parametrize("give_up", [None, inf, 3600.0])

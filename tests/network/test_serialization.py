@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from quorate.core.errors import RunError
 from quorate.core.messages import Ragged
 from quorate.core.trees import flatten
-from quorate.engines.grpc.serialization import (
+from quorate.network.serialization import (
     Blob,
     byte_ranges,
     deserialize,

@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from quorate.core.errors import QuorateError
-from quorate.engines.grpc.identity import client_registry, provisioning, x509
-from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.identity import client_registry, provisioning, x509
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ import socket
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc import secure_server
-from quorate.engines.grpc.identity import provisioning
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network import secure_server
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ServerIdentity
 
 
 def test_an_address_that_is_taken_is_refused_with_a_hint(tmp_path):

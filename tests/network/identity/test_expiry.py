@@ -4,8 +4,8 @@ import datetime
 
 import pytest
 
-from quorate.engines.grpc.identity import expiry, x509
-from quorate.engines.grpc.identity.expiry import Reminders
+from quorate.network.identity import expiry, x509
+from quorate.network.identity.expiry import Reminders
 
 
 def after(days: float) -> datetime.datetime:

@@ -18,9 +18,9 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, require_private, typed, write_atomically
-from quorate.engines.grpc.identity import x509
-from quorate.engines.grpc.identity.client_registry import require_name
-from quorate.engines.grpc.identity.x509 import KeyPair
+from quorate.network.identity import x509
+from quorate.network.identity.client_registry import require_name
+from quorate.network.identity.x509 import KeyPair
 
 T = TypeVar("T")
 _MAX_BYTES = 1 << 16  # of a key, a certificate or a bundle

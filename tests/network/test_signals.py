@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate.engines.grpc.signals import run_until_signal
+from quorate.network.signals import run_until_signal
 
 
 def ignored(*_):

@@ -4,7 +4,7 @@ import socket
 import threading
 from http.server import BaseHTTPRequestHandler
 
-from quorate.runs.http_server import LimitedServer
+from quorate.network.http_server import LimitedServer
 
 
 def test_connections_above_the_limit_receive_the_refusal():

@@ -7,8 +7,8 @@ import pytest
 from cryptography import x509 as standard
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.engines.grpc.identity import bundles, provisioning, x509
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import bundles, provisioning, x509
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 
 
 @pytest.fixture

@@ -1,13 +1,13 @@
 """The folder of a federation: its certificate authorities, its server's certificates, and its clients' bundles.
 
 Files:
-    federation.json: the clients and operators; see `quorate.engines.grpc.identity.client_registry.Registry`.
+    federation.json: the clients and operators; see `quorate.network.identity.client_registry.Registry`.
     ca.key, ca.pem: key and certificate of the authority that signs the certificates of clients.
     control-ca.key, control-ca.pem: the same for operators.
     server.key, server.pem: key and certificate of the server's port for clients.
     control.key, control.pem: the same for operators.
     operator.json: an operator's bundle, of the same form as a client's.
-    invitations/NAME.json: a client's bundle, all that it needs; see `quorate.engines.grpc.identity.bundles`.
+    invitations/NAME.json: a client's bundle, all that it needs; see `quorate.network.identity.bundles`.
     invitations/NAME.answer.json: the same without the key, for a client that has made its key itself.
 
 Keys and bundles can be read by their owner only. Needs the extra `quorate-ml[federation]`.
@@ -22,11 +22,11 @@ from pathlib import Path
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.files import write_atomically
-from quorate.engines.grpc.identity import bundles, client_registry, x509
-from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry, require_name
-from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerCredentials, authenticate
-from quorate.engines.grpc.identity.x509 import KeyPair
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.identity import bundles, client_registry, x509
+from quorate.network.identity.client_registry import RegisteredClient, Registry, require_name
+from quorate.network.identity.credentials import ClientIdentity, ServerCredentials, authenticate
+from quorate.network.identity.x509 import KeyPair
 
 PORT, CONTROL_PORT = 9092, 9093
 _AUTHORITY_DAYS, _DAYS = 3650.0, 730.0

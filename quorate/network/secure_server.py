@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc.identity.credentials import ServerIdentity
+from quorate.network.identity.credentials import ServerIdentity
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Hashable
 
-from quorate.engines.grpc.identity import x509
+from quorate.network.identity import x509
 
 _DAY = datetime.timedelta(days=1)
 _REMINDERS = (0.0, 7.0, 30.0)  # days before the end

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.engines.grpc.identity import client_registry, provisioning, x509
-from quorate.engines.grpc.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
-from quorate.engines.grpc.identity.x509 import KeyPair
+from quorate.network.identity import client_registry, provisioning, x509
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.identity.x509 import KeyPair
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,10 @@ from typing import Any, Literal
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import typed, write_atomically
-from quorate.engines.grpc.identity import bundles, client_registry, x509
-from quorate.engines.grpc.identity.client_registry import RegisteredClient, Registry
-from quorate.engines.grpc.identity.x509 import KeyPair, expires, now, require_matching
 from quorate.network.addresses import parse_address
+from quorate.network.identity import bundles, client_registry, x509
+from quorate.network.identity.client_registry import RegisteredClient, Registry
+from quorate.network.identity.x509 import KeyPair, expires, now, require_matching
 
 _WITH_ARTICLE = {"client": "a client", "operator": "an operator"}
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError
-from quorate.engines.grpc.identity import x509 as issuing
-from quorate.engines.grpc.identity.x509 import KeyPair
+from quorate.network.identity import x509 as issuing
+from quorate.network.identity.x509 import KeyPair
 
 CA = issuing.authority("test ca", 30)
 PATHS = Path("a.key"), Path("a.pem"), Path("ca.pem")
