@@ -9,8 +9,8 @@ from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
 from quorate.runs.advice.costs import objectives_of
 from quorate.runs.advice.search import Advice
-from quorate.runs.advice.tables import Tables, written
 from quorate.runs.recipe.recipe import parse, read_text
+from quorate.runs.recipe.recipe_tables import Tables, written
 
 NAME = "advised.toml"
 _MARK = "# Written by `quorate advise`"

@@ -15,9 +15,9 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
 from quorate.programs._ways import more_steps
-from quorate.runs.advice.machines import fastest, slowest, without
-from quorate.runs.advice.tables import Tables, cluster_table, tables_of, with_program
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.runs.recipe.recipe_tables import Tables, cluster_table, tables_of, with_program
+from quorate.runs.recipe.slow_machines import fastest, slowest, without
 from quorate.runs.recipe.tables.machines import mean_speeds
 
 AS_IT_IS = "the recipe as it is"

@@ -28,13 +28,13 @@ from quorate.runs.federation import server as federation
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated
 from quorate.runs.federation.operators import Ports
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.recipe.untrusted_recipe import require_harmless
 from quorate.runs.recorder import Progress
 from quorate.runs.volunteers import https_server, shared_files
 from quorate.runs.volunteers.address import JoinAddress, code_of
 from quorate.runs.volunteers.endpoint import EnrolmentEndpoint, SharedData
 from quorate.runs.volunteers.https_server import Routes
 from quorate.runs.volunteers.places import HOLD
-from quorate.runs.volunteers.untrusted_recipe import require_harmless
 from quorate.tasks.readers import recorded_files
 
 _LOCAL = "127.0.0.1"

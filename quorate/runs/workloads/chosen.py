@@ -10,9 +10,9 @@ from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
 from quorate.programs._ways import Way
 from quorate.programs.auto import CHOICE
-from quorate.runs.advice.machines import without
-from quorate.runs.advice.tables import cluster_table, codec_tables, tables_of, with_program
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, tables_of, with_program
+from quorate.runs.recipe.slow_machines import without
 from quorate.runs.short_simulations import ShortSimulations
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads.replicated import Replicated

@@ -11,7 +11,7 @@ from quorate.core.errors import QuorateError
 from quorate.runs.federation.attendance.rules import Rules
 from quorate.runs.federation.attendance.site import Spent
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.volunteers.untrusted_recipe import files_outside, own_code
+from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
 from quorate.tasks.columns import normal
 
 _FILES = ("file", "folder", "test_file", "test_folder")

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.cluster import Cluster
-from quorate.runs.advice.tables import cluster_table, tables_of, with_program, written
 from quorate.runs.recipe.recipe import load, resolve
+from quorate.runs.recipe.recipe_tables import cluster_table, tables_of, with_program, written
 from tests.commands import READY
 
 

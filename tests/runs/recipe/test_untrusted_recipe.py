@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.runs.recipe.recipe import load
-from quorate.runs.volunteers.untrusted_recipe import require_harmless
+from quorate.runs.recipe.untrusted_recipe import require_harmless
 from tests.commands import RECIPES
 
 READY = sorted((RECIPES / "federated").glob("*.toml"))
