@@ -36,9 +36,9 @@ import quorate
 from quorate.cli import commands
 from quorate.core.tiers import Tier
 from quorate.network.identity import provisioning
-from quorate.runs.language import model
-from quorate.runs.language.placement import Division, costs_of, divide, placement_of
-from quorate.runs.placement import plan
+from quorate.serving.language import model
+from quorate.serving.language.placement import Division, costs_of, divide, placement_of
+from quorate.serving.placement import plan
 from quorate.tasks.language.generation import Sampling, text_after, tokens_after
 
 TABLE = "a language model on several machines"
@@ -304,7 +304,7 @@ def main() -> None:
         return
     torch.set_num_threads(1)
     os.environ |= QUIET
-    FORKS.set_forkserver_preload(["quorate.runs.language.machines", "quorate.runs.serving.start", "__main__"])
+    FORKS.set_forkserver_preload(["quorate.serving.language.machines", "quorate.serving.endpoint.start", "__main__"])
     netlab, pretrained = network.command(), find_spec("transformers") is not None and find_spec("peft") is not None
     with tempfile.TemporaryDirectory() as folder:
         if pretrained and options.only in (None, "speed"):

@@ -31,14 +31,14 @@ from torch.nn import functional
 from quorate.runs import final_model
 from quorate.runs import run as runs
 from quorate.runs.final_model import Final
-from quorate.runs.placement import exits
-from quorate.runs.placement.activation_messages import exchange_of, sent_bytes
-from quorate.runs.placement.forecast import Costs
-from quorate.runs.placement.model_units import Work, units_of
-from quorate.runs.placement.options import Option, Plan
-from quorate.runs.placement.planning import Settings, make_plan
 from quorate.runs.recipe.cluster_file import load_tiers
 from quorate.runs.recipe.recipe import load
+from quorate.serving.placement import exits
+from quorate.serving.placement.activation_messages import exchange_of, sent_bytes
+from quorate.serving.placement.forecast import Costs
+from quorate.serving.placement.model_units import Work, units_of
+from quorate.serving.placement.options import Option, Plan
+from quorate.serving.placement.planning import Settings, make_plan
 from quorate.tasks import Data, Task
 from quorate.tasks.mnist import mnist
 

@@ -25,13 +25,13 @@ import torch
 from figures import HERE, figure, run
 
 import quorate
-from quorate.engines.serving.batching import BatchSettings
 from quorate.network.identity import provisioning
 from quorate.runs import final_model
-from quorate.runs.serving import roles
+from quorate.serving.endpoint import roles
+from quorate.serving.tiers.batching import BatchSettings
 
 if TYPE_CHECKING:
-    from tests.engines.serving.breakable_link import BreakableLink
+    from tests.serving.tiers.breakable_link import BreakableLink
 
 BREAKS = 3
 CALLERS = 8
@@ -92,7 +92,7 @@ def main() -> None:
     requests, alone = 1_000 if parser.parse_args().quick else 10_000, BatchSettings(samples=1)
     torch.set_num_threads(1)
     sys.path.append(str(HERE.parent))
-    from tests.engines.serving.breakable_link import breakable_link
+    from tests.serving.tiers.breakable_link import breakable_link
 
     with tempfile.TemporaryDirectory() as folder, breakable_link() as link:
         folder_of_run, net = quorate.run("first_run", out=Path(folder) / "run").folder, Path(folder) / "net"

@@ -10,9 +10,9 @@ from rich.live import Live
 from rich.table import Table
 
 import quorate
-from quorate.engines.serving.batching import BatchSettings
 from quorate.network.identity import provisioning
-from quorate.runs.serving import roles
+from quorate.serving.endpoint import roles
+from quorate.serving.tiers.batching import BatchSettings
 from quorate.tasks.digits import digits
 
 

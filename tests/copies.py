@@ -34,7 +34,7 @@ from typing import Any, Literal, NoReturn
 
 _PRELOADED = [
     *("quorate.cli.commands", "quorate.runs.run", "quorate.runs.process_worker", "quorate.runs.final_model"),
-    *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.runs.serving.roles"),
+    *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.serving.endpoint.roles"),
     *("quorate.runs.elastic_worker", "quorate.runs.elastic_coordinator", "quorate.engines.local_training.process_pool"),
     *("sklearn.datasets", "tensorboardX", "torch.distributed.launcher.api", "torch._dynamo"),
     *("pytest", "tests.tiny", "tests.engines.federation_lab"),

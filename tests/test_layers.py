@@ -32,7 +32,7 @@ MAY_WAIT = (
     "runs/federation/local.py",
     "runs/federation/operators.py",
     "runs/federation/queue/",
-    "runs/federation/private_prediction.py",
+    "serving/private/federation.py",
     "runs/federation/relayed_client.py",
     "runs/federation/relayed_server.py",
     "runs/federation/server.py",
@@ -328,13 +328,15 @@ def test_general_code_imports_no_feature():
 
 
 def test_serving_and_placing_name_no_task():
-    """A file in `runs/serving/tasks/` does, which is found by its name."""
+    """A file in `serving/endpoint/tasks/` does, which is found by its name."""
     general = [
-        file for file in TREES if file.startswith(("cli/serve.py", "cli/place.py", "runs/serving/", "runs/placement/"))
+        file
+        for file in TREES
+        if file.startswith(("cli/serve.py", "cli/place.py", "serving/endpoint/", "serving/placement/"))
     ]
-    known = ("quorate.engines.generation", "quorate.runs.language", "quorate.tasks.language")
+    known = ("quorate.serving.generation", "quorate.serving.language", "quorate.tasks.language")
     found = offenders(tuple(general), known)
-    assert {file for file, _ in found} == {"runs/serving/tasks/language_model.py"}
+    assert {file for file, _ in found} == {"serving/endpoint/tasks/language_model.py"}
 
 
 def test_a_recipe_meets_its_engine_in_one_place():

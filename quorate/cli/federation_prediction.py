@@ -32,7 +32,7 @@ def relay(
     """Relay the messages of a private prediction between the federation's clients; it can't read them."""
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
-    from quorate.runs.federation import private_prediction
+    from quorate.serving.private import federation as private_prediction
 
     with _stopped():
         private_prediction.relay(ServerIdentity.load(folder), address, _log)
@@ -63,8 +63,8 @@ def predict(
     """
     require_installed()
     from quorate.network.proxy import use_proxy
-    from quorate.runs import prediction_files
-    from quorate.runs.federation import private_prediction
+    from quorate.serving import prediction_files
+    from quorate.serving.private import federation as private_prediction
 
     use_proxy(proxy)
     if out is not None:
@@ -86,7 +86,9 @@ def predict(
 
 def _given(inputs: Path | None, model: Path | None, data: Path | None) -> Offer | Tensor | None:
     """Return what a participant brings."""
-    from quorate.runs import final_model, prediction_files, private_prediction
+    from quorate.runs import final_model
+    from quorate.serving import prediction_files
+    from quorate.serving.private import simulation as private_prediction
 
     if inputs is not None and model is not None:
         raise RunError("--inputs and --model belong to two participants", "give one of them")

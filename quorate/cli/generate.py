@@ -40,8 +40,8 @@ def generate(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the texts.")] = False,
 ) -> None:
     """Write texts with the language model of a run: each prompt and what follows it, or the answers alone."""
-    from quorate.runs.language import model as language_model
-    from quorate.runs.language.client import text_from
+    from quorate.serving.language import model as language_model
+    from quorate.serving.language.client import text_from
     from quorate.tasks.language.documents import Message
     from quorate.tasks.language.generation import Sampling, text_after
 

@@ -16,7 +16,7 @@ from quorate.core.errors import RecipeError, suggestion
 from quorate.core.files import to_json
 
 if TYPE_CHECKING:
-    from quorate.runs.placement.options import Option, Plan
+    from quorate.serving.placement.options import Option, Plan
 
 _OBJECTIVES = ("latency", "throughput", "energy")
 
@@ -43,10 +43,10 @@ def place(
     if objective not in _OBJECTIVES:
         raise RecipeError(f"there is no objective `{objective}`", suggestion(objective, _OBJECTIVES))
     from quorate.runs import final_model
-    from quorate.runs.placement.activation_messages import NONE, exchange_of
-    from quorate.runs.placement.planning import Settings, make_plan
     from quorate.runs.recipe.cluster_file import load_tiers
-    from quorate.runs.serving import tasks
+    from quorate.serving.endpoint import tasks
+    from quorate.serving.placement.activation_messages import NONE, exchange_of
+    from quorate.serving.placement.planning import Settings, make_plan
 
     tiers = load_tiers(cluster)
     if (own := tasks.of_run(run)) is not None:
@@ -120,7 +120,7 @@ def _facts(plan: Plan) -> dict[str, Any]:
     """Return a plan as `quorate place --json` prints it.
 
     Keys:
-        placement: the plan; see `quorate.runs.placement.plan.Placement`.
+        placement: the plan; see `quorate.serving.placement.plan.Placement`.
         options: the forecast of this `plan` and of its alternatives, by name: `seconds`, `sent_bytes`, `interval`
             between samples in seconds, `joules`, `accuracy`, `codec`, and `exits` with the share of samples that leave
             there.

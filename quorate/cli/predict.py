@@ -67,7 +67,8 @@ def predict(
 
     The rows of a table keep their keys: standard output is a table, too.
     """
-    from quorate.runs import final_model, prediction_files
+    from quorate.runs import final_model
+    from quorate.serving import prediction_files
 
     final = final_model.load(run, data, client)
     if private:

@@ -17,7 +17,7 @@ from quorate.cli.options import Data, RunFolder, err_console, out_console, shown
 from quorate.core.errors import RecipeError
 
 if TYPE_CHECKING:
-    from quorate.runs.serving.roles import Running
+    from quorate.serving.endpoint.roles import Running
 
 _HTTP = "127.0.0.1:8000"
 
@@ -102,9 +102,9 @@ def serve(
 
     A language model speaks OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
     """
-    from quorate.engines.serving.batching import BatchSettings
-    from quorate.runs.serving.roles import NextSettings
-    from quorate.runs.serving.start import Asked, running
+    from quorate.serving.endpoint.roles import NextSettings
+    from quorate.serving.endpoint.start import Asked, running
+    from quorate.serving.tiers.batching import BatchSettings
 
     listens, dials = role in (Role.EDGE, Role.CLOUD, Role.LEADER), role in (Role.DEVICE, Role.EDGE, Role.WORKER)
     _require(role, {"identity": identity, "listen": listen}, listens, "identity")
@@ -156,7 +156,7 @@ def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed:
 
 def _announce(stack: ExitStack, running: Running, http: str | None) -> None:
     """Begin to answer HTTP, and print where this tier listens."""
-    from quorate.runs.serving import http_endpoint
+    from quorate.serving.endpoint import http_endpoint
 
     if running.address is not None:
         out_console.print(f"{running.role}: listening for other machines at {running.address}", markup=False)

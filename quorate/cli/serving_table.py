@@ -12,8 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 if TYPE_CHECKING:
-    from quorate.engines.serving.latencies import PlaceStatistics
-    from quorate.runs.serving.roles import Running
+    from quorate.serving.endpoint.roles import Running
+    from quorate.serving.tiers.latencies import PlaceStatistics
 
 
 def _milliseconds(seconds: float | None) -> str:

@@ -21,7 +21,7 @@ Files:
     said.jsonl: the clients' own records of their replies; see `quorate.proofs.commitments.AcceptedReply`.
     replies/: the replies and the model of each round, if `commitments` of [record] is "replies".
     proof/: the proof that `quorate proof record` writes.
-    placement.json: the plan that `quorate place` writes; see `quorate.runs.placement.plan.Placement`.
+    placement.json: the plan that `quorate place` writes; see `quorate.serving.placement.plan.Placement`.
     lock: locked while a process writes to the folder.
 """
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from quorate.programs.private_prediction.roles import Outcome
-from quorate.runs.federation import private_prediction
+from quorate.serving.private import federation as private_prediction
 from tests.commands import call, refusal
 from tests.engines.federation_lab import create_identities
 

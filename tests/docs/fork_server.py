@@ -24,9 +24,9 @@ from tests.docs.shorter import shorten_recipes
 
 _PRELOADED = [
     *("quorate.cli.commands", "quorate.runs.run", "quorate.runs.process_worker", "quorate.runs.final_model"),
-    *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.runs.serving.roles"),
+    *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.serving.endpoint.roles"),
     *("quorate.runs.proofs.recorder", "quorate.proofs.verification", "quorate.proofs.response"),
-    *("quorate.runs.attack_matrix", "quorate.runs.privacy_audit.comparison", "quorate.runs.placement.planning"),
+    *("quorate.runs.attack_matrix", "quorate.runs.privacy_audit.comparison", "quorate.serving.placement.planning"),
     *("sklearn.datasets", "scipy.stats", "tensorboardX", "torch.distributed.run", "torch.fx"),
     *("plotly.graph_objs._figure", "plotly.graph_objs._scatter", "plotly.subplots"),
 ]

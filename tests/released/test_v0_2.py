@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 
 from quorate.runs import run, run_folder
 from quorate.runs.federation.handshake import configuration
-from quorate.runs.placement import plan
 from quorate.runs.recipe.recipe import load
+from quorate.serving.placement import plan
 from tests.commands import call, output_of, result, started
 
 SAMPLES = Path(__file__).parent / "v0_2"

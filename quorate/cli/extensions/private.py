@@ -16,8 +16,10 @@ def private(final: Final, inputs: Path | None, cluster: Path | None, out: Path |
     if find_spec("cryptography") is None:
         raise RunError("private prediction needs the package `cryptography`", "pip install 'quorate-ml[federation]'")
     from quorate.programs.private_prediction.roles import RANKS
-    from quorate.runs import final_model, prediction_files, private_prediction
+    from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_cluster
+    from quorate.serving import prediction_files
+    from quorate.serving.private import simulation as private_prediction
 
     if out is not None:
         prediction_files.require_npz(out)

@@ -1,0 +1,206 @@
+"""The roles in serving a run's model: alone, or as one of the tiers that divide it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.runs import final_model, run_folder
+from quorate.runs.final_model import Final
+from quorate.serving.endpoint.cut import cut_of
+from quorate.serving.endpoint.http_endpoint import Handler
+from quorate.serving.endpoint.service import Service
+from quorate.serving.tiers.activation_codec import ActivationCodec
+from quorate.serving.tiers.answer import Answer
+from quorate.serving.tiers.batching import BatchSettings
+from quorate.serving.tiers.latencies import Latencies, ServingStatistics
+from quorate.serving.tiers.tier import NextTier, Tier
+from quorate.tasks import logits
+from quorate.training.gradient import apply
+from quorate.training.inference_units import InferenceUnits
+
+if TYPE_CHECKING:
+    from quorate.serving.tiers.link import Link, LinkState  # need gRPC
+
+Log = Callable[[str], None]
+_UNDER_WAY = 4  # batches that a tier computes at a time, as it waits for the next one
+
+
+class NextSettings(NamedTuple):
+    """How a tier reaches the next one, and what it gives it.
+
+    Args:
+        invitation: the bundle of `quorate federation invite`.
+        cut: the first unit of the next tier; None: by the run's placement.
+        codec: of the activations; None: by the placement, or none.
+        timeout: seconds after which this tier computes the rest itself.
+        fastest: use the next tier only while that is faster than this one alone.
+    """
+
+    invitation: Path
+    cut: str | None = None
+    codec: str | None = None
+    timeout: float = 1.0
+    fastest: bool = False
+
+
+class Running(NamedTuple):
+    """A model that is being served.
+
+    Args:
+        service: None for a tier that takes requests from other tiers only.
+        address: where it listens for other tiers; None if it does not.
+        model: SHA-256 of the parameters.
+        link: to the next tier.
+        handler: of HTTP requests.
+        machines: returns the state of other machines that compute a part.
+        wait: works until the end; None: other threads do.
+    """
+
+    role: str
+    run: Path
+    model: str
+    latencies: Latencies
+    waiting: Callable[[], int]
+    service: Service | None = None
+    address: str | None = None
+    link: Link | None = None
+    handler: type[Handler] = Handler
+    machines: Callable[[], Mapping[str, Any]] | None = None
+    wait: Callable[[], object] | None = None
+
+    @property
+    def statistics(self) -> ServingStatistics:
+        """What was answered since the start."""
+        return self.latencies.statistics()
+
+    @property
+    def link_state(self) -> LinkState | None:
+        """The state of the link to the next tier; None if there is none."""
+        return None if self.link is None else self.link.state
+
+    def health(self) -> Mapping[str, Any]:
+        """Return the answer to GET /health."""
+        state = self.link_state
+        own: dict[str, Any] = {"status": "ok", "role": self.role, "run": str(self.run), "model": self.model}
+        own |= {} if self.machines is None else {"machines": self.machines()}
+        return own if state is None else own | {"next": state._asdict()}
+
+    def metrics(self) -> Mapping[str, Any]:
+        """Return the answer to GET /metrics."""
+        state = self.link_state
+        own = self.statistics.to_json() | {"waiting": self.waiting()}
+        return own if state is None else own | {"next": state._asdict()}
+
+
+def _digest(final: Final) -> str:
+    return run_folder.sha256(*final.module.state_dict().values())
+
+
+@contextmanager
+def whole(run: Path, data: Path | None, client: int | None, settings: BatchSettings) -> Iterator[Running]:
+    """Serve the whole model; see `final_model.load` for the arguments and errors."""
+    final = final_model.load(run, data, client)
+
+    def compute(x: Tensor) -> Answer:
+        with torch.no_grad():
+            return Answer(logits(apply(final.module, x)), ("server",) * len(x))
+
+    service = Service(final, compute, settings)
+    try:
+        yield Running("server", run, _digest(final), service.latencies, service.waiting, service)
+    finally:
+        service.close()
+
+
+@contextmanager
+def _tier(name: str, final: Final, following: NextSettings | None, log: Log) -> Iterator[Tier]:
+    """Yield a tier that is connected to the next one, if there is one."""
+    units = InferenceUnits(final.module, final.task)
+    if following is None:
+        yield Tier(name, units)
+        return
+    from quorate.network.identity.credentials import ClientIdentity
+    from quorate.serving.tiers.link import Link
+    from quorate.serving.tiers.protocol import activation_limit
+
+    cut = cut_of(final.run, units, name, following.cut, following.codec)
+    codec, identity = ActivationCodec(cut.codec, _seed(final)), ClientIdentity.load(following.invitation)
+    if cut.first == len(units.names):
+        log("the placement leaves nothing to the next tier: this one computes everything")
+        yield Tier(name, units, exits=cut.exits)
+        return
+    link = Link(identity, _digest(final), following.timeout, log, limit=activation_limit(units))
+    try:
+        link.open()
+        yield Tier(name, units, NextTier(link, cut.first, codec, following.fastest), cut.exits, log)
+    finally:
+        link.close()
+
+
+def _seed(final: Final) -> int:
+    return int(run_folder.read(final.run)["seed"])
+
+
+@contextmanager
+def device(
+    run: Path, data: Path | None, following: NextSettings, settings: BatchSettings, log: Log = lambda text: None
+) -> Iterator[Running]:
+    """Serve a model whose last units the next tier computes.
+
+    Raises:
+        QuorateError: if the model can't be loaded or cut, or the next tier refuses this one.
+    """
+    final = final_model.load(run, data)
+    with _tier("device", final, following, log) as tier:
+        service = Service(final, lambda x: tier.compute(x, 0, len(x)), settings._replace(workers=_UNDER_WAY))
+        try:
+            yield Running("device", run, _digest(final), service.latencies, service.waiting, service, link=_link(tier))
+        finally:
+            service.close()
+
+
+@contextmanager
+def tier_for_others(
+    run: Path,
+    data: Path | None,
+    role: str,
+    identity: Path,
+    listen: str | None,
+    settings: BatchSettings,
+    following: NextSettings | None = None,
+    log: Log = lambda text: None,
+) -> Iterator[Running]:
+    """Compute units for the tiers before this one, which are clients of a federation.
+
+    Args:
+        role: "edge" or "cloud".
+        identity: the folder of `quorate federation init`.
+        listen: HOST:PORT; None: the federation's port, on all networks.
+
+    Raises:
+        QuorateError: if the model can't be loaded or cut, or the server can't listen.
+    """
+    from quorate.network.addresses import format_address, parse_address
+    from quorate.network.identity.credentials import ServerIdentity
+    from quorate.serving.tiers.port import TierPort
+
+    own = ServerIdentity.load(identity)
+    host, given_port = parse_address(listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)
+    final, latencies = final_model.load(run, data), Latencies()
+    with _tier(role, final, following, log) as tier:
+        settings = settings._replace(workers=1 if tier.following is None else _UNDER_WAY)
+        port = TierPort(tier, _digest(final), _seed(final), own, latencies, settings)
+        with port.listening(format_address(host, given_port)) as taken:
+            address = format_address(host, taken)
+            waiting, link = port.batcher.waiting, _link(tier)
+            yield Running(role, run, _digest(final), latencies, waiting, address=address, link=link)
+
+
+def _link(tier: Tier) -> Link | None:
+    return None if tier.following is None else tier.following.link

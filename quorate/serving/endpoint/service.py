@@ -1,0 +1,107 @@
+"""Predictions for many callers at once: checked, joined to batches, and measured."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import TimeoutError as FutureTimeout
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError, RunError
+from quorate.runs import final_model
+from quorate.runs.final_model import Final
+from quorate.serving.tiers.answer import Answer, joined
+from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
+from quorate.serving.tiers.latencies import Latencies
+from quorate.tasks import Data
+
+_SECONDS = 60.0  # for an answer, at most
+
+
+class Overdue(RunError):
+    """A request took too long."""
+
+
+class Prediction(NamedTuple):
+    """An answer.
+
+    Args:
+        output: the model's, (n, ...).
+        prediction: the most likely classes (n,), or the output if the targets are no classes.
+        place: the tier that computed it; several, joined by " + ", if the samples differ.
+        seconds: since the request.
+    """
+
+    output: Tensor
+    prediction: Tensor
+    place: str
+    seconds: float
+
+
+class Service:
+    """Answers requests; threads may share it.
+
+    Args:
+        compute: returns the model's output for inputs (n, ...).
+    """
+
+    def __init__(self, final: Final, compute: Callable[[Tensor], Answer], settings: BatchSettings) -> None:
+        x, y = next(iter(final.task.test.batches(2)))
+        if not isinstance(x, Tensor):
+            raise RunError(
+                "this model takes several inputs, but a request holds one array",
+                f'in Python: quorate.load("{final.run}").model',
+            )
+        self._final = final._replace(task=replace(final.task, test=Data(x, y)))
+        self._compute, self.latencies = compute, Latencies()
+        self.floating = isinstance(x, Tensor) and x.is_floating_point()
+        """Whether the model takes inputs of floating point."""
+        self._batcher = Batcher(self._computed, settings)
+
+    def waiting(self) -> int:
+        """Return the number of requests that wait."""
+        return self._batcher.waiting()
+
+    def predict(self, x: Tensor) -> Prediction:
+        """Return the answer for inputs (n, ...) like the task's.
+
+        Raises:
+            DataError: if the inputs are not like these.
+            Busy: if too many requests are waiting.
+            Overdue: if it takes more than a minute.
+        """
+        began = time.monotonic()
+        try:
+            x = final_model.checked_inputs(self._final, x)
+            future = self._batcher.submit(x, len(x))
+            answer = future.result(_SECONDS)
+        except Busy:
+            self.latencies.refused()
+            raise
+        except FutureTimeout as error:
+            future.cancel()
+            self.latencies.failed()
+            raise Overdue(f"there was no answer within {_SECONDS:.0f} seconds", "send fewer samples") from error
+        except QuorateError:
+            self.latencies.failed()
+            raise
+        seconds, place = time.monotonic() - began, joined(answer.places)
+        self.latencies.answered(place, seconds)
+        return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
+
+    def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
+        answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])
+        found, start = list[Answer](), 0
+        for x in inputs:
+            samples = slice(start, start + len(x))
+            found.append(Answer(answer.output[samples], answer.places[samples]))
+            start += len(x)
+        return found
+
+    def close(self) -> None:
+        """Answer what is waiting, and end."""
+        self._batcher.close()

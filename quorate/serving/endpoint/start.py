@@ -1,0 +1,66 @@
+"""What `quorate serve` starts, by the run's task and the role of this machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+
+from quorate.core.errors import RecipeError
+from quorate.serving.endpoint import roles, tasks
+from quorate.serving.endpoint.roles import NextSettings, Running
+from quorate.serving.tiers.batching import BatchSettings
+
+
+@dataclass(frozen=True)
+class Asked:
+    """How a model is to be served.
+
+    Args:
+        run: the run's folder.
+        data: the folder of data sets, if it has moved.
+        role: "device", "edge" or "cloud", "leader" or "worker"; None: this machine has the whole model.
+        client: of a personal model; None: the global model.
+        identity: the folder of `quorate federation init`.
+        listen: HOST:PORT for other machines; None: the federation's port, on all networks.
+        following: how the next tier is reached; None: there is none.
+        invitation: the bundle of `quorate federation invite`.
+        timeout: seconds after which another machine computes what one has not answered.
+        log: receives lines about other machines.
+    """
+
+    run: Path
+    settings: BatchSettings
+    data: Path | None = None
+    role: str | None = None
+    client: int | None = None
+    identity: Path | None = None
+    listen: str | None = None
+    following: NextSettings | None = None
+    invitation: Path | None = None
+    timeout: float = 1.0
+    log: Callable[[str], None] = lambda text: None
+
+
+def running(asked: Asked) -> AbstractContextManager[Running]:
+    """Return the model as it is served while a context lasts.
+
+    Raises:
+        QuorateError: if that is not possible.
+    """
+    own = tasks.of_run(asked.run)
+    if own is not None:
+        found: AbstractContextManager[Running] = own.running(asked)
+        return found
+    if asked.role is None:
+        return roles.whole(asked.run, asked.data, asked.client, asked.settings)
+    if asked.role == "device":
+        assert asked.following is not None
+        return roles.device(asked.run, asked.data, asked.following, asked.settings, asked.log)
+    if asked.role in ("edge", "cloud"):
+        assert asked.identity is not None
+        return roles.tier_for_others(
+            asked.run, asked.data, asked.role, asked.identity, asked.listen, asked.settings, asked.following, asked.log
+        )
+    raise RecipeError(f"--as {asked.role} is for language models", "--as device, --as edge or --as cloud")

@@ -1,0 +1,6 @@
+"""Language models speak OpenAI's API, and are divided between their blocks."""
+
+from __future__ import annotations
+
+from quorate.serving.language.machines import running as running
+from quorate.serving.language.placement import placed as placed

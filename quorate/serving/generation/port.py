@@ -1,0 +1,148 @@
+"""The port at which a leader takes the machines that compute blocks for it: gRPC over mutual TLS."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from queue import SimpleQueue
+from typing import Any
+
+import grpc
+
+from quorate.core.errors import QuorateError
+from quorate.network import secure_server
+from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.serving.generation.chain import Chain, Stage, Step
+from quorate.serving.generation.protocol import (
+    ALIVE_EVERY,
+    METHOD,
+    SERVICE,
+    Alive,
+    Compute,
+    Computed,
+    Forget,
+    Hello,
+    Hold,
+    channel_options,
+    framed,
+    hidden_of,
+)
+
+_MOST = 64  # machines at a time
+_LOADING = 60.0  # seconds for which a machine may be silent while it loads its blocks
+
+
+class _Connection:
+    """A machine, as the chain sees it."""
+
+    def __init__(self) -> None:
+        self.outgoing, self.last_message, self.has_joined = SimpleQueue[bytes | None](), time.monotonic(), False
+        self.asked = dict[tuple[int, int], int]()
+        """The number of rows of each answer that is due, by stage and step."""
+
+    def compute(self, stage: Stage, step: Step, answers: bool) -> None:
+        rows = tuple(tuple(each) for each in step.rows)
+        header = Compute(number=step.number, begin=stage.begin, end=stage.end, rows=rows, answers=answers)  # type: ignore[arg-type]
+        if answers:
+            self.asked[stage.begin, step.number] = len(step.hidden)
+        self.outgoing.put(framed(header, step.hidden))
+
+    def forget(self, text: int) -> None:
+        self.outgoing.put(frame(Forget(text=text)))
+
+
+class LeaderPort:
+    """Takes machines for a chain.
+
+    Args:
+        blocks: that each machine loads, by the name in its invitation.
+        model: SHA-256 of the run's parameters.
+        width: of hidden states.
+        silence: seconds without a message after which a machine counts as lost.
+    """
+
+    def __init__(
+        self,
+        chain: Chain,
+        blocks: Mapping[str, Sequence[int]],
+        model: str,
+        width: int,
+        identity: ServerIdentity,
+        silence: float = 1.0,
+    ) -> None:
+        self._chain, self._blocks, self._model, self._width = chain, blocks, model, width
+        self._identity, self._silence = identity, silence
+
+    @contextmanager
+    def listening(self, address: str) -> Iterator[int]:
+        """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+
+        Raises:
+            RunError: if that is not possible.
+        """
+        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._work)}
+        options = channel_options()
+        with secure_server.listening(
+            address, self._identity, SERVICE, methods, options, threads=_MOST, grace=0
+        ) as port:
+            yield port
+
+    def _work(self, messages: Iterator[bytes], context: Any) -> Iterator[bytes]:
+        """Send a machine what it has to compute, until it is lost."""
+        name, blocks = self._welcomed(messages, context)
+        connection = _Connection()
+        connection.outgoing.put(frame(Hold(blocks=tuple(blocks))))
+        reading = threading.Thread(target=self._read, args=(name, connection, messages), daemon=True)
+        reading.start()
+        watching = threading.Thread(target=self._watch, args=(connection, context), daemon=True)
+        watching.start()
+        yield from iter(connection.outgoing.get, None)
+
+    def _welcomed(self, messages: Iterator[bytes], context: Any) -> tuple[str, Sequence[int]]:
+        """Return the name and the blocks of a machine, or end the call."""
+        certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
+        try:
+            name = self._identity.authenticate_client(certificate)[1]
+            header, _ = unframe(next(messages), (Hello,))
+        except QuorateError as error:
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, error.problem)
+            raise
+        assert isinstance(header, Hello)
+        problem = None
+        if header.model != self._model:
+            problem = "it has another model: copy the same run's folder to both machines"
+        elif name not in self._blocks:
+            problem = f"the placement has no tier `{name}`, but {', '.join(self._blocks)}"
+        if problem is not None:
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem)
+        return name, self._blocks[name]
+
+    def _read(self, name: str, connection: _Connection, messages: Iterator[bytes]) -> None:
+        try:
+            for data in messages:
+                connection.last_message = time.monotonic()
+                header, content = unframe(data, (Computed, Alive, Hold))
+                if isinstance(header, Hold):
+                    connection.has_joined = True
+                    self._chain.joined(name, connection)
+                elif isinstance(header, Computed):
+                    rows = connection.asked.pop((header.begin, header.number), 0)
+                    hidden = hidden_of(content, rows, self._width)
+                    self._chain.answered(name, header.begin, header.number, hidden)
+        except (grpc.RpcError, QuorateError):  # the connection has ended, or what it sends is invalid
+            pass
+        finally:
+            self._chain.left(name, connection)
+            connection.outgoing.put(None)
+
+    def _watch(self, connection: _Connection, context: Any) -> None:
+        """Say that the leader is there, and end the connection of a machine that is silent."""
+        while context.is_active():
+            time.sleep(ALIVE_EVERY)
+            connection.outgoing.put(frame(Alive()))
+            silence = self._silence if connection.has_joined else _LOADING
+            if time.monotonic() - connection.last_message > silence:
+                context.cancel()

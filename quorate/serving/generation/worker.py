@@ -1,0 +1,139 @@
+"""A machine that computes some blocks of a language model for a leader, to which it connects, again and again."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any
+
+import grpc
+
+from quorate.core.errors import RunError
+from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.serving.generation.protocol import (
+    ALIVE_EVERY,
+    METHOD,
+    SERVICE,
+    Alive,
+    Compute,
+    Computed,
+    Forget,
+    Hello,
+    Hold,
+    channel_options,
+    framed,
+    hidden_of,
+    rows_of,
+)
+from quorate.tasks.language.generation import OneMachine
+from quorate.tasks.language.model import LanguageModel
+from quorate.tasks.language.rows import Held, Rows
+
+_AGAIN = 0.3  # seconds between two attempts to connect
+_SILENT = 10.0  # seconds without a message, after which the leader counts as lost
+_FINAL = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION)
+
+
+class Worker:
+    """Computes blocks for a leader.
+
+    Args:
+        identity: from the leader's invitation.
+        model: SHA-256 of the run's parameters.
+        load: returns the model with some of its blocks.
+        log: receives a line when the connection is there, and when it breaks.
+    """
+
+    def __init__(
+        self,
+        identity: ClientIdentity,
+        model: str,
+        load: Callable[[Held], LanguageModel],
+        log: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self._identity, self._digest, self._load, self._log = identity, model, load, log
+        self._stop, self._last_message = threading.Event(), 0.0
+        self._held = frozenset[int]()
+        self._model: LanguageModel | None = None
+        self._call: Any = None
+
+    def close(self) -> None:
+        """End `run`."""
+        self._stop.set()
+        if self._call is not None:
+            self._call.cancel()
+
+    def run(self) -> None:
+        """Compute until `close`.
+
+        Raises:
+            RunError: if the leader rejects this machine.
+        """
+        logged = False
+        while not self._stop.is_set():
+            for address in self._identity.addresses:
+                try:
+                    self._serve(address)
+                except grpc.RpcError as error:
+                    reason: Any = error
+                    if reason.code() in _FINAL:
+                        raise RunError(f"the leader rejects `{self._identity.name}`: {reason.details()}") from error
+                    if not logged and not self._stop.is_set():
+                        self._log(f"no connection to {address}: {str(reason.details())[:200]}; trying again")
+                    logged = not self._last_message
+                    self._last_message = 0.0
+            self._stop.wait(_AGAIN)
+
+    def _serve(self, address: str) -> None:
+        """Compute as long as the connection lasts."""
+        identity = self._identity
+        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
+        outgoing, ended = SimpleQueue[bytes | None](), threading.Event()
+        outgoing.put(frame(Hello(model=self._digest)))
+        with grpc.secure_channel(address, credentials, channel_options()) as channel:
+            self._call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(iter(outgoing.get, None))
+            beating = threading.Thread(target=self._beat, args=(outgoing, ended, self._call), daemon=True)
+            beating.start()
+            try:
+                self._compute(self._call, outgoing, address)
+            finally:
+                ended.set()
+                outgoing.put(None)
+                beating.join()
+
+    def _beat(self, outgoing: SimpleQueue[bytes | None], ended: threading.Event, call: Any) -> None:
+        """Say that this machine is there, and end the connection if the leader is silent."""
+        while not ended.wait(ALIVE_EVERY):
+            outgoing.put(frame(Alive()))
+            if self._last_message and time.monotonic() - self._last_message > _SILENT:
+                call.cancel()
+
+    def _compute(self, messages: Iterator[bytes], outgoing: SimpleQueue[bytes | None], address: str) -> None:
+        texts = dict[int, OneMachine]()  # by the first block: a machine may have several parts of the model
+        for data in messages:
+            self._last_message = time.monotonic()
+            header, content = unframe(data, (Compute, Forget, Alive, Hold))
+            if isinstance(header, Hold):
+                self._hold(frozenset(header.blocks))
+                self._log(f"connected to {address}, for which this machine has {len(header.blocks)} blocks")
+                outgoing.put(frame(header))
+            elif isinstance(header, Forget):
+                for each in texts.values():
+                    each.forget(header.text)
+            elif isinstance(header, Compute):
+                if self._model is None or not self._held.issuperset(range(header.begin, header.end)):
+                    raise RunError(f"the leader asks for blocks {header.begin} to {header.end - 1}, not held here")
+                x = hidden_of(content, rows_of(header.rows), self._model.width)
+                own = texts.setdefault(header.begin, OneMachine(self._model))
+                found = own.compute(x, [Rows(*each) for each in header.rows], header.begin, header.end)
+                if header.answers:
+                    outgoing.put(framed(Computed(number=header.number, begin=header.begin), found))
+
+    def _hold(self, blocks: frozenset[int]) -> None:
+        """Load blocks, unless they are loaded."""
+        if self._model is None or blocks != self._held:
+            self._model = None  # frees its memory first
+            self._model, self._held = self._load(Held(blocks, ends=False)), blocks

@@ -1,0 +1,53 @@
+"""Texts that a server writes which speaks OpenAI's API, such as `quorate serve`."""
+
+from __future__ import annotations
+
+import json
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from typing import Any
+
+from quorate.core.errors import RunError
+from quorate.serving.language.completions import CHATS, TEXTS
+from quorate.tasks.language.generation import Sampling, Written
+
+_SECONDS = 300.0  # without a further part, at most
+
+
+def text_from(server: str, model: str, prompt: str, chat: bool, sampling: Sampling) -> Iterator[Written]:
+    """Yield the text that follows a prompt, or the answer to it, piece by piece; see `text_after`.
+
+    Args:
+        server: its URL.
+        model: its name there.
+
+    Raises:
+        RunError: if the server can't be reached, or refuses the request.
+    """
+    messages = [{"role": "user", "content": prompt}]
+    asked: dict[str, Any] = {"messages": messages} if chat else {"prompt": prompt}
+    asked |= {"model": model, "stream": True, "stream_options": {"include_usage": True}}
+    asked |= {"max_tokens": sampling.max_tokens, "temperature": sampling.temperature, "top_p": sampling.top_p}
+    asked |= {"seed": sampling.seed, "stop": list(sampling.stop)}
+    url = server.rstrip("/").removesuffix("/v1") + (CHATS if chat else TEXTS)
+    request = urllib.request.Request(url, json.dumps(asked).encode(), {"Content-Type": "application/json"})
+    finish, tokens = None, 0
+    try:
+        with urllib.request.urlopen(request, timeout=_SECONDS) as reply:
+            for line in reply:
+                if not line.startswith(b"data: {"):
+                    continue
+                part = json.loads(line[6:])
+                if "error" in part:
+                    raise RunError(f"the server at {server} has failed: {part['error']['message']}")
+                for choice in part["choices"]:
+                    finish = choice["finish_reason"]
+                    yield Written(choice["delta"].get("content", "") if chat else choice["text"], tokens, None)
+                tokens = part.get("usage", {}).get("completion_tokens", tokens)
+    except urllib.error.HTTPError as error:
+        problem = json.loads(error.read() or "{}").get("error", {}).get("message", error.reason)
+        raise RunError(f"the server at {server} refuses the request: {problem}") from error
+    except (OSError, ValueError, KeyError) as error:
+        raise RunError(f"no answer from {server}: {error}", "quorate serve RUN shows its address") from error
+    yield Written("", tokens, finish)

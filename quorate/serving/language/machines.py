@@ -1,0 +1,123 @@
+"""The roles in serving a language model: alone, or as a leader that has the texts and workers that have blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from quorate.core.errors import DataError, RecipeError
+from quorate.runs import run_folder
+from quorate.serving.endpoint.roles import Running
+from quorate.serving.generation.batches import Batches
+from quorate.serving.language import endpoint, model
+from quorate.serving.language.completions import Completions
+from quorate.serving.placement import plan
+from quorate.serving.placement.plan import Placement
+from quorate.serving.tiers.latencies import Latencies
+from quorate.tasks.language.generation import Computer, OneMachine
+from quorate.tasks.language.model import LanguageModel
+from quorate.tasks.language.rows import Held
+
+if TYPE_CHECKING:
+    from quorate.serving.endpoint.start import Asked
+    from quorate.serving.generation.chain import Stage  # beside modules that need gRPC
+
+
+@contextmanager
+def running(asked: Asked) -> Iterator[Running]:
+    """Serve a language model, or blocks of it."""
+    if asked.role is None:
+        whole = model.load(asked.run, asked.client)
+        digest = run_folder.sha256(*whole.state_dict().values())
+        with _answering(asked, whole, OneMachine(whole)) as completions:
+            yield _running(asked, "server", digest, completions)
+    elif asked.role == "leader":
+        with _leader(asked) as found:
+            yield found
+    elif asked.role == "worker":
+        with _worker(asked) as found:
+            yield found
+    else:
+        raise RecipeError(
+            f"--as {asked.role} is not for language models", "--as leader, and --as worker on the other machines"
+        )
+
+
+@contextmanager
+def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterator[Completions]:
+    batches = Batches(whole, computer, asked.settings.samples)
+    try:
+        yield Completions(whole, asked.run.resolve().name, asked.settings.queue, batches)
+    finally:
+        batches.close()
+
+
+def _running(asked: Asked, role: str, digest: str, completions: Completions, **more: Any) -> Running:
+    handler = endpoint.handler(completions)
+    waiting = completions.waiting
+    return Running(role, asked.run, digest, completions.latencies, waiting, handler=handler, **more)
+
+
+@contextmanager
+def _leader(asked: Asked) -> Iterator[Running]:
+    """Answer requests with the help of others, as `placement.json` says."""
+    from quorate.network.addresses import format_address, parse_address
+    from quorate.network.identity.credentials import ServerIdentity
+    from quorate.serving.generation.chain import Chain
+    from quorate.serving.generation.port import LeaderPort
+
+    assert asked.identity is not None
+    own = ServerIdentity.load(asked.identity)
+    host, given_port = parse_address(asked.listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)
+    placement = plan.read(asked.run)
+    name, held = placement.tiers[0].name, held_by(placement)
+    part = model.load_part(asked.run, Held(frozenset(held[name]), ends=True))
+    if part.blocks != len(placement.units):
+        raise DataError(f"`{asked.run / plan.FILE}` has other units than the model", "make it again: quorate place")
+    chain, digest = Chain(part, name, stages_of(placement), asked.timeout, asked.log), model.digest(asked.run)
+    port = LeaderPort(chain, held, digest, part.width, own, asked.timeout)
+    with (
+        port.listening(format_address(host, given_port)) as taken,
+        _answering(asked, part, chain) as completions,
+    ):
+        more: dict[str, Any] = {"address": format_address(host, taken), "machines": chain.state}
+        try:
+            yield _running(asked, "leader", digest, completions, **more)
+        finally:
+            chain.close()
+
+
+@contextmanager
+def _worker(asked: Asked) -> Iterator[Running]:
+    """Compute blocks for a leader, until it is stopped."""
+    from quorate.network.identity.credentials import ClientIdentity
+    from quorate.serving.generation.worker import Worker
+
+    assert asked.invitation is not None
+    digest = model.digest(asked.run)
+    load: Callable[[Held], LanguageModel] = lambda held: model.load_part(asked.run, held)  # noqa: E731
+    worker = Worker(ClientIdentity.load(asked.invitation), digest, load, asked.log)
+    try:
+        yield Running("worker", asked.run, digest, Latencies(), lambda: 0, wait=worker.run)
+    finally:
+        worker.close()
+
+
+def held_by(placement: Placement) -> Mapping[str, list[int]]:
+    """Return the numbers of the blocks that each machine has, for itself or as a spare."""
+    numbers = {unit: number for number, unit in enumerate(placement.units)}
+    return {tier.name: sorted(numbers[unit] for unit in (*tier.units, *tier.spares)) for tier in placement.tiers}
+
+
+def stages_of(placement: Placement) -> list[Stage]:
+    """Return who computes what, in the order of the model."""
+    from quorate.serving.generation.chain import Stage
+
+    found, begin = list[Stage](), 0
+    for tier in placement.tiers:
+        if tier.units:
+            spares = [each.name for each in placement.tiers if set(tier.units) <= set(each.spares)]
+            found.append(Stage(begin, begin + len(tier.units), [tier.name, *spares]))
+            begin += len(tier.units)
+    return found

@@ -1,0 +1,129 @@
+"""What a placed model answers to samples with known targets: at its end, and at each early exit."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import sqrt
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from quorate.core.prng import Rand
+from quorate.exchange.exchange import Exchange
+from quorate.serving.placement.activation_messages import received
+from quorate.serving.placement.exits import ExitHead
+from quorate.serving.placement.model_units import ModelUnits
+from quorate.tasks import Data, class_dimension
+from quorate.training.activations import Activations
+from quorate.training.gradient import apply
+
+_AT_ONCE = 250  # samples
+_CONFIDENT = 1.645  # standard errors
+_THRESHOLDS = [1 - 10 ** (-step / 20) for step in range(6, 120)]  # from 0.5 to 0.999999
+
+
+@dataclass(frozen=True)
+class Answers:
+    """Answers to n samples.
+
+    Args:
+        right: (n,), the model's; of several targets a sample, the share that is right.
+        sure: (n,) by exit, the probability of its most likely class.
+        right_at: (n,) by exit, whether that class is right.
+    """
+
+    right: Tensor
+    sure: Mapping[str, Tensor]
+    right_at: Mapping[str, Tensor]
+
+    def leaving(self, exits: Sequence[str], threshold: float) -> tuple[Tensor, list[float]]:
+        """Return which answers are right (n,), and the share of all samples that leaves at each exit."""
+        right, inside, shares = self.right.clone(), torch.ones(len(self.right), dtype=torch.bool), list[float]()
+        for each in exits:
+            leaves = inside & (self.sure[each] >= threshold)
+            right[leaves] = self.right_at[each][leaves]
+            inside &= ~leaves
+            shares.append(float(leaves.double().mean()))
+        return right, shares
+
+
+def activations(
+    units: ModelUnits, data: Data, indices: Tensor, exchange: Exchange, sent: Collection[int]
+) -> Iterator[tuple[int, Activations, Tensor]]:
+    """Yield the number of each unit, its output, and the targets, batch by batch; see `answer`.
+
+    The next unit may change an output in place.
+    """
+    for x, y in _batches(data, indices):
+        for number, output in _passed(units, x, exchange, sent):
+            yield number, output, y
+
+
+def _batches(data: Data, indices: Tensor) -> Iterator[tuple[Any, Tensor]]:
+    """Yield inputs and targets."""
+    for part in indices.split(_AT_ONCE):
+        yield data.take(part, Rand(0), ("placement",))
+
+
+@torch.no_grad()
+def _passed(units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]) -> Iterator[tuple[int, Activations]]:
+    for number, unit in enumerate(units.modules.values()):
+        if number in sent:
+            x = received(exchange, x)
+        x = apply(unit, x)
+        yield number, x
+
+
+def answer(
+    units: ModelUnits,
+    heads: Mapping[str, ExitHead],
+    data: Data,
+    indices: Tensor,
+    exchange: Exchange,
+    sent: Collection[int],
+) -> Answers:
+    """Answer to some samples.
+
+    Args:
+        heads: of the exits, by the unit before them.
+        exchange: encodes activations.
+        sent: units whose input comes from another tier.
+    """
+    right, sure, right_at = list[Tensor](), defaultdict[str, list[Tensor]](list), defaultdict[str, list[Tensor]](list)
+    for number, output, y in activations(units, data, indices, exchange, sent):
+        name = units.names[number]
+        if name in heads:
+            probability, found = heads[name](output).softmax(dim=1).max(dim=1)
+            sure[name].append(probability)
+            right_at[name].append((found == y).double())
+        if number == len(units.names) - 1:
+            assert isinstance(output, Tensor)
+            right.append((output.argmax(dim=class_dimension(output, y)) == y).double().reshape(len(y), -1).mean(dim=1))
+    joined = {name: torch.cat(each) for name, each in sure.items()}
+    return Answers(torch.cat(right), joined, {name: torch.cat(each) for name, each in right_at.items()})
+
+
+def loss(before: Tensor, after: Tensor) -> float:
+    """Return an upper limit of the accuracy that is lost from (n,) to (n,).
+
+    It is that of a one-sided confidence interval of 95 %, so that it holds for other samples, too.
+    """
+    difference = before - after
+    return float(difference.mean()) + _CONFIDENT * float(difference.std(correction=0)) / sqrt(len(difference))
+
+
+def least_threshold(answers: Answers, exits: Sequence[str], before: Tensor, most: float) -> float | None:
+    """Return the least threshold by which, as by all higher ones, at most so much accuracy is lost.
+
+    Returns:
+        None if there is none.
+    """
+    found = None
+    for threshold in reversed(_THRESHOLDS):
+        if loss(before, answers.leaving(exits, threshold)[0]) > most:
+            break
+        found = threshold
+    return found

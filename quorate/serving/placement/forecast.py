@@ -1,0 +1,133 @@
+"""Latency, traffic, throughput and energy of a model whose units are on given tiers, and the best tiers for each.
+
+All are means over samples: what follows an early exit counts for the share of samples that get there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+from quorate.core.tiers import Tier
+from quorate.serving.placement.bottleneck import least_bottleneck
+from quorate.serving.placement.minimum_cut import Operation, cheapest, total_cost
+from quorate.serving.placement.model_units import Work
+from quorate.serving.placement.plan import Objective
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """What a sample takes.
+
+    Args:
+        seconds: until the answer is on the first tier.
+        sent_bytes: over all links.
+        interval: seconds between two answers, if samples follow one another without a pause.
+        joules: of the first tier; None: its power is not known.
+    """
+
+    seconds: float
+    sent_bytes: float
+    interval: float
+    joules: float | None
+
+    def of(self, objective: Objective) -> float:
+        """Return what an objective wants to be small."""
+        if objective == "energy":
+            assert self.joules is not None
+            return self.joules
+        return self.seconds if objective == "latency" else self.interval
+
+
+@dataclass(frozen=True)
+class Costs:
+    """What n units cost.
+
+    Args:
+        computing: of each unit, and of the early exit after it.
+        sent: bytes of each unit's input, as it is sent.
+        coding: to encode each unit's input and to decode it, half each.
+        reaching: the share of samples that gets to each unit.
+    """
+
+    tiers: Sequence[Tier]
+    computing: Sequence[Sequence[Work]]
+    sent: Sequence[int]
+    coding: Sequence[Work]
+    reaching: Sequence[float]
+
+    def _computing(self, unit: int, tier: int) -> float:
+        return self.reaching[unit] * sum(work.on(self.tiers[tier]) for work in self.computing[unit])
+
+    def _coding(self, unit: int, tier: int) -> float:
+        return self.reaching[unit] * self.coding[unit].on(self.tiers[tier]) / 2
+
+    def _transfer(self, unit: int, link: int) -> float:
+        rate = self.tiers[link].uplink
+        assert rate is not None
+        return self.reaching[unit] * self.sent[unit] / rate
+
+    def _sending(self, unit: int, link: int, watts: tuple[float, float, float]) -> float:
+        """Return the cost of sending a unit's input.
+
+        Args:
+            watts: weights of a second in which the first tier computes, waits, and sends.
+        """
+        busy, idle, radio = watts
+        waiting = self.reaching[unit] * self.tiers[link].round_trip + self._coding(unit, link + 1)
+        own, sends = (busy, radio) if link == 0 else (idle, idle)
+        return own * self._coding(unit, link) + sends * self._transfer(unit, link) + idle * waiting
+
+    def _operations(self, watts: tuple[float, float, float]) -> dict[str, Operation]:
+        """Return the units as a chain of operations, which begins with the input on the first tier."""
+        count, links = len(self.sent), range(len(self.tiers) - 1)
+        sending = [tuple(self._sending(unit, link, watts) for link in links) for unit in range(count)]
+        sending.append((0.0,) * len(links))
+        operations = {"": Operation((0.0, *(inf for _ in links)), sending[0])}
+        for unit in range(count):
+            costs = [watts[min(tier, 1)] * self._computing(unit, tier) for tier in range(len(self.tiers))]
+            operations[f"{unit}"] = Operation(tuple(costs), sending[unit + 1], (f"{unit - 1}" if unit else "",))
+        return operations
+
+    @property
+    def _watts(self) -> tuple[float, float, float] | None:
+        first = self.tiers[0]
+        if first.busy_watts is None or first.idle_watts is None or first.radio_watts is None:
+            return None
+        return first.busy_watts, first.idle_watts, first.radio_watts
+
+    def best(self, objective: Objective) -> tuple[int, ...]:
+        """Return the tier of each unit that suits an objective best."""
+        count, tiers = len(self.sent), range(len(self.tiers))
+        if objective == "throughput":
+            computing = [[self._computing(unit, tier) for unit in range(count)] for tier in tiers]
+            return tuple(least_bottleneck(computing, [self._occupied(link) for link in tiers[:-1]]))
+        watts = self._watts if objective == "energy" else (1.0, 1.0, 1.0)
+        assert watts is not None
+        found = cheapest(self._operations(watts))
+        return tuple(found[f"{unit}"] for unit in range(count))
+
+    def _occupied(self, link: int) -> list[float]:
+        """Return the seconds for which each unit's input occupies a link, and those who encode and decode it."""
+        return [
+            self._transfer(unit, link) + self._coding(unit, link) + self._coding(unit, link + 1)
+            for unit in range(len(self.sent))
+        ]
+
+    def forecast(self, places: Sequence[int]) -> Forecast:
+        """Return what a sample takes if the units are on these tiers."""
+        tiers = {"": 0} | {f"{unit}": tier for unit, tier in enumerate(places)}
+        crossings = [
+            (unit, link) for unit, tier in enumerate(places) for link in range(places[unit - 1] if unit else 0, tier)
+        ]
+        busy = [0.0] * len(self.tiers)
+        for unit, tier in enumerate(places):
+            busy[tier] += self._computing(unit, tier)
+        links = [self._occupied(link)[unit] for unit, link in crossings]
+        return Forecast(
+            total_cost(self._operations((1.0, 1.0, 1.0)), tiers),
+            sum(self.reaching[unit] * self.sent[unit] for unit, _ in crossings),
+            max(busy + links),
+            None if self._watts is None else total_cost(self._operations(self._watts), tiers),
+        )

@@ -1,0 +1,274 @@
+"""Chooses tiers, codec and early exits of a trained model together, by accuracy on validation data.
+
+Half of the run's test data are for the choice, and the other half for the accuracy that is reported.
+
+Source: Kang et al., "Neurosurgeon: collaborative intelligence between the cloud and mobile edge", ASPLOS 2017, for one
+cut of a chain; Li, Zeng, Zhou and Chen, "Edge AI: on-demand accelerating deep neural network inference via edge
+computing", IEEE Transactions on Wireless Communications 2020, for cut and exits together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import combinations
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import DataError, RecipeError
+from quorate.core.prng import Rand
+from quorate.core.tiers import Tier
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.exchange import Exchange
+from quorate.runs.final_model import Final
+from quorate.serving.placement import exits
+from quorate.serving.placement.activation_messages import exchange_of, received, sent_bytes
+from quorate.serving.placement.answers import Answers, activations, answer, least_threshold, loss
+from quorate.serving.placement.exits import ExitHead
+from quorate.serving.placement.forecast import Costs
+from quorate.serving.placement.model_units import ModelUnits, Work, seconds_of, units_of
+from quorate.serving.placement.options import Option, Plan
+from quorate.serving.placement.plan import Objective
+from quorate.training.activations import each_of, size_of
+from quorate.training.gradient import apply
+
+_SAMPLES = 2_000  # of the test data for the choice, and as many for the report, at most
+_TRAINING = 10_000  # samples by which exits are trained, at most
+_FEWEST = 500  # of both, however large the model is
+_OPERATIONS = 5e11  # on floating-point numbers, above which fewer samples are taken
+_LEAVING = 0.01  # the least share of samples for which an exit is worth its place
+_WORTH = 0.95  # of the latency, or other objective, without early exits: above that, they are left out
+_EXITS = 3  # that are tried
+_CODING = 8  # operations for each number that is encoded and decoded
+
+Progress = Callable[[str], None]
+
+
+class Settings(NamedTuple):
+    """What a plan may do.
+
+    Args:
+        codecs: of activations; None: they are sent as they are, which is always possible.
+        most_loss: of accuracy, in [0, 1], by codec and exits together.
+        early_exits: whether samples may leave the model early.
+    """
+
+    objective: Objective = "latency"
+    codecs: Sequence[str | None] = (None, "bf16", "int8")
+    most_loss: float = 0.005
+    early_exits: bool = True
+
+
+def make_plan(final: Final, tiers: Sequence[Tier], settings: Settings, progress: Progress = lambda _: None) -> Plan:
+    """Plan a run's model.
+
+    Args:
+        progress: is called with what is done next.
+
+    Raises:
+        QuorateError: if the model can't be cut, there are too few test data, or the objective is "energy" and the power
+            of the first tier is not known.
+    """
+    if settings.objective == "energy" and not tiers[0].has_power:
+        raise RecipeError(
+            f"energy needs the power of the tier `{tiers[0].name}`",
+            "busy_watts = 6.0, idle_watts = 2.0 and radio_watts = 3.0 in its [[tier]]",
+        )
+    if len(final.task.test) < 2:
+        raise DataError(
+            "a placed model is tried on test data, and the run's task has none", "give the task `test` data"
+        )
+    progress("the costs of the model's units")
+    return _Planner(final, units_of(final), tiers, settings, progress).plan()
+
+
+class _Planner:
+    """The search; answers of the model are computed once for each codec and cut."""
+
+    def __init__(
+        self, final: Final, units: ModelUnits, tiers: Sequence[Tier], settings: Settings, progress: Progress
+    ) -> None:
+        self._final, self._units, self._tiers, self._settings, self._progress = final, units, tiers, settings, progress
+        timed = any(tier.speed is None for tier in tiers)
+        self._works = units.works(timed)
+        self._classes, single = _classes(final)
+        codecs = dict.fromkeys((None, *settings.codecs)) if self._classes else {None: None}
+        self._exchanges = {name: exchange_of(name) for name in codecs}
+        self._sent = {name: [sent_bytes(each, x) for x in units.shapes[:-1]] for name, each in self._exchanges.items()}
+        self._coding = {name: _coding(each, units, timed) for name, each in self._exchanges.items()}
+        samples = len(final.task.test)
+        self._affordable = max(_FEWEST, int(_OPERATIONS / sum(units.operations)))
+        order, most = torch.randperm(samples, generator=Rand(0).fold("placement").generator()), self._affordable
+        self._validation, self._others = (
+            half[: min(_SAMPLES, most)] for half in (order[: samples // 2], order[samples // 2 :])
+        )
+        self._known = dict[tuple[str | None, tuple[int, ...], bool], Answers]()
+        self._heads, self._exit_works = dict[str, ExitHead](), dict[str, Work]()
+        if settings.early_exits and single:
+            self._train_exits(timed)
+
+    def plan(self) -> Plan:
+        """Return the plan."""
+        options = sorted(self._options(), key=self._value)
+        best = self._first_accurate(options)
+        without = self._first_accurate([option for option in options if not option.exits])
+        if self._value(best) > _WORTH * self._value(without):
+            best = without
+        alternatives = dict[str, Option]()
+        for tier, each in enumerate(self._tiers):
+            places = (tier,) * len(self._works)
+            ways = [Option(places, codec, self._costs(codec).forecast(places)) for codec in self._exchanges]
+            alternatives[f"all on {each.name}"] = self._first_accurate(sorted(ways, key=self._value))
+        if best.exits:
+            alternatives["without early exits"] = without
+        if self._classes:
+            self._progress("the accuracy on other data")
+            best = self._reported(best)
+            alternatives = {name: self._reported(option) for name, option in alternatives.items()}
+        return Plan(self._settings.objective, self._tiers, self._units.names, best, alternatives, self._heads)
+
+    def _value(self, option: Option) -> float:
+        return option.forecast.of(self._settings.objective)
+
+    # Exits
+
+    def _train_exits(self, timed: bool) -> None:
+        """Train an exit after some units, on a part of the training data."""
+        after = _candidates(self._units, [work.on(self._tiers[0]) for work in self._works])
+        if not after:
+            return
+        self._progress(f"training early exits after {', '.join(self._units.names[unit] for unit in after)}")
+        train = self._final.task.train
+        order = torch.randperm(len(train), generator=Rand(0).fold("exits").generator())
+        order = order[: min(_TRAINING, self._affordable)]
+        x, y = {unit: list[Tensor]() for unit in after}, list[Tensor]()
+        for unit, output, targets in activations(self._units, train, order, Exchange(), ()):
+            if unit in x:
+                assert isinstance(output, Tensor)
+                x[unit].append(exits.features(output, exits.width(output)).clone())
+            if unit == 0:
+                y.append(targets)
+        for unit, parts in x.items():
+            self._heads[self._units.names[unit]] = exits.train(torch.cat(parts), torch.cat(y), self._classes)
+        for name, head in self._heads.items():
+            like, size = self._units.shapes[self._units.names.index(name) + 1], head.weight.numel()
+            self._exit_works[name] = Work(2 * size, 4 * size, seconds_of(head, like) if timed else 0.0)
+
+    # Costs
+
+    def _costs(self, codec: str | None, after: Sequence[str] = (), shares: Sequence[float] = ()) -> Costs:
+        leaving, inside, reaching = dict(zip(after, shares, strict=True)), 1.0, list[float]()
+        for name in self._units.names:
+            reaching.append(inside)
+            inside = max(1 / (1 + len(self._validation)), inside - leaving.get(name, 0.0))  # none is never certain
+        computing = [
+            [work, *([self._exit_works[name]] if name in after else [])]
+            for name, work in zip(self._units.names, self._works, strict=True)
+        ]
+        return Costs(self._tiers, computing, self._sent[codec], self._coding[codec], reaching)
+
+    def _options(self) -> Iterator[Option]:
+        """Yield the best tiers for each codec and each choice of exits, by the shares that leave without a codec."""
+        before = self._answers(None, ()) if self._heads else None
+        for count in range(len(self._heads) + 1):
+            for after in combinations(self._heads, count):
+                threshold, shares = 1.0, list[float]()
+                if before is not None and after:
+                    found = least_threshold(before, after, before.right, self._settings.most_loss)
+                    if found is None:
+                        continue
+                    threshold, (_, shares) = found, before.leaving(after, found)
+                    if min(shares) < _LEAVING:
+                        continue
+                for codec in self._exchanges:
+                    costs = self._costs(codec, after, shares)
+                    places = costs.best(self._settings.objective)
+                    yield Option(places, codec, costs.forecast(places), after, threshold, tuple(shares))
+
+    # Accuracy
+
+    def _answers(self, codec: str | None, sent: tuple[int, ...], others: bool = False) -> Answers:
+        key = (codec if sent else None, sent if codec else (), others)
+        if key not in self._known:
+            chosen = self._others if others else self._validation
+            self._known[key] = answer(
+                self._units, self._heads, self._final.task.test, chosen, self._exchanges[key[0]], key[1]
+            )
+        return self._known[key]
+
+    def _first_accurate(self, options: Sequence[Option]) -> Option:
+        """Return the best of some options whose accuracy is high enough, among them one without codec and exits.
+
+        Args:
+            options: the best first, as far as it is known.
+        """
+        best: Option | None = None
+        for option in options:
+            if best is not None and self._value(option) >= self._value(best):
+                break
+            found = self._tried(option)
+            if found is not None and (best is None or self._value(found) < self._value(best)):
+                best = found
+        assert best is not None
+        return best
+
+    def _tried(self, option: Option) -> Option | None:
+        """Return an option with the threshold that it needs; None if it loses too much accuracy."""
+        if not option.exits and (option.codec is None or not option.sent):
+            return option
+        self._progress(f"the accuracy with codec {option.codec}" if option.codec else "the accuracy with early exits")
+        before, after = self._answers(None, ()).right, self._answers(option.codec, option.sent)
+        if not option.exits:
+            return option if loss(before, after.right) <= self._settings.most_loss else None
+        threshold = least_threshold(after, option.exits, before, self._settings.most_loss)
+        if threshold is None:
+            return None
+        _, shares = after.leaving(option.exits, threshold)
+        if min(shares) < _LEAVING:
+            return None
+        forecast = self._costs(option.codec, option.exits, shares).forecast(option.places)
+        return replace(option, threshold=threshold, shares=tuple(shares), forecast=forecast)
+
+    def _reported(self, option: Option) -> Option:
+        right, _ = self._answers(option.codec, option.sent, others=True).leaving(option.exits, option.threshold)
+        return replace(option, accuracy=float(right.mean()))
+
+
+@torch.no_grad()
+def _classes(final: Final) -> tuple[int, bool]:
+    """Return the number of classes that the model predicts, and whether a sample has one target.
+
+    The number is 0 if it predicts something else.
+    """
+    x, y = next(iter(final.task.test.batches(2)))
+    output = apply(final.module, x)
+    classes = not y.is_floating_point() and output.dim() == y.dim() + 1 and output.shape[1] > 1
+    return (int(output.shape[1]), y.dim() == 1) if classes else (0, False)
+
+
+def _candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
+    """Return units after which an exit is worth a try: the one with the smallest output in each third of the time."""
+    total, passed, found = sum(seconds), 0.0, dict[int, int]()
+    for unit, its in enumerate(seconds[:-1]):
+        passed += its
+        output, part = units.shapes[unit + 1], int(_EXITS * passed / total) if total else 0
+        if exits.suits(output) and (part not in found or size_of(output) <= size_of(units.shapes[found[part] + 1])):
+            found[part] = unit
+    return sorted(found.values())
+
+
+def _coding(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
+    """Return what it takes to encode and decode each unit's input."""
+    if isinstance(exchange.codec, Identity):
+        return [Work(0.0)] * len(units.names)
+    return [
+        Work(
+            _CODING * sum(map(Tensor.numel, each_of(x))),
+            0.0,
+            seconds_of(partial(received, exchange), x) if timed else 0,
+        )
+        for x in units.shapes[:-1]
+    ]

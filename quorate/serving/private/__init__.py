@@ -1,0 +1,1 @@
+"""Private prediction with a trained model: simulated, and between the clients of a federation."""

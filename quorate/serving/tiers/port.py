@@ -1,0 +1,175 @@
+"""The port at which a tier computes units for the tiers before it: gRPC over mutual TLS.
+
+Each answer is kept for a moment under its request's id, so that a request that is sent again, after the connection
+broke, is not computed again.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from concurrent.futures import TimeoutError as FutureTimeout
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import grpc
+
+from quorate.core.errors import QuorateError, RunError
+from quorate.network import secure_server
+from quorate.network.frames import frame, unframe
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.serving.tiers.activation_codec import ActivationCodec
+from quorate.serving.tiers.answer import Answer, joined
+from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
+from quorate.serving.tiers.latencies import Latencies
+from quorate.serving.tiers.protocol import (
+    CALLS,
+    DESCRIBE,
+    PREDICT,
+    SERVICE,
+    ActivationsHeader,
+    AnswerHeader,
+    Description,
+    activation_limit,
+    channel_options,
+    output_of,
+    pack,
+    require_model,
+    unpack,
+)
+from quorate.serving.tiers.tier import Tier
+from quorate.training.activations import Activations, size_of
+
+_KEPT = 128  # answers
+_KEPT_BYTES = 1 << 26
+_SECONDS = 60.0  # after which a request fails, whatever its sender allows
+_THREADS = 32
+
+
+class _Task(NamedTuple):
+    activations: Activations
+    start: int
+    samples: int
+
+
+class RecentAnswers:
+    """The answers of the latest requests, and those that are being computed, by client and id."""
+
+    def __init__(self) -> None:
+        self._lock, self._held = threading.Lock(), OrderedDict[tuple[int, str], Future[Answer]]()
+
+    def get(self, key: tuple[int, str], compute: Callable[[], Future[Answer]]) -> Future[Answer]:
+        """Return the answer to a request, which is computed if this is the first attempt."""
+        with self._lock:
+            if key not in self._held:
+                self._held[key] = compute()
+                while len(self._held) > _KEPT or sum(map(_bytes, self._held.values())) > _KEPT_BYTES:
+                    self._held.popitem(last=False)
+                    if not self._held:
+                        break
+            return self._held[key]
+
+
+def _bytes(future: Future[Answer]) -> int:
+    """Return the size of an answer; 0 if there is none yet."""
+    done = future.done() and not future.cancelled() and future.exception() is None
+    return size_of(future.result().output) if done else 0
+
+
+class TierPort:
+    """Answers the tiers before this one.
+
+    Args:
+        model: SHA-256 of the parameters.
+        seed: the run's.
+        settings: of the queue; requests are computed one by one, so that nobody's answer depends on others' requests.
+    """
+
+    def __init__(
+        self,
+        tier: Tier,
+        model: str,
+        seed: int,
+        identity: ServerIdentity,
+        latencies: Latencies,
+        settings: BatchSettings,
+    ) -> None:
+        self._tier, self._model, self._identity, self._latencies = tier, model, identity, latencies
+        self._recent, self._limit = RecentAnswers(), activation_limit(tier.units)
+        self._codec = lru_cache(32)(lambda name: ActivationCodec(name, seed))
+        self.batcher = Batcher[_Task, Answer](self._compute, settings._replace(samples=1, wait=0.0))
+
+    def _compute(self, tasks: Sequence[_Task]) -> list[Answer]:
+        return [self._tier.compute(*task) for task in tasks]
+
+    @contextmanager
+    def listening(self, address: str) -> Iterator[int]:
+        """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+
+        Raises:
+            RunError: if that is not possible.
+        """
+        methods = {
+            PREDICT: grpc.unary_unary_rpc_method_handler(self._predict),
+            DESCRIBE: grpc.unary_unary_rpc_method_handler(self._describe),
+        }
+        options = channel_options(self._limit)
+        try:
+            with secure_server.listening(
+                address, self._identity, SERVICE, methods, options, threads=_THREADS, grace=0.5, calls=CALLS
+            ) as port:
+                yield port
+        finally:
+            self.batcher.close()
+
+    def _client(self, context: Any) -> int:
+        """Return the number of the client that calls, or end the call."""
+        certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
+        try:
+            return self._identity.authenticate_client(certificate)[0]
+        except QuorateError as error:
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, error.problem)
+            raise
+
+    def _describe(self, _: bytes, context: Any) -> bytes:
+        self._client(context)
+        return frame(Description(place=self._tier.name, model=self._model))
+
+    def _predict(self, data: bytes, context: Any) -> bytes:
+        client, began = self._client(context), time.monotonic()
+        try:
+            header, content = unframe(data, (ActivationsHeader,))
+            assert isinstance(header, ActivationsHeader)
+            if problem := require_model(self._model, header.model):
+                context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem)
+            answer = self._recent.get((client, header.id), lambda: self._submitted(header, content))
+            output, places = answer.result(_SECONDS)
+        except Busy as error:
+            self._latencies.refused()
+            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.problem)
+            raise
+        except FutureTimeout:
+            self._latencies.failed()
+            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, f"it takes longer than {_SECONDS:.0f} seconds")
+            raise
+        except QuorateError as error:
+            self._latencies.failed()
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, error.problem[:1000])
+            raise
+        self._latencies.answered(joined(places), time.monotonic() - began)
+        return pack(AnswerHeader(id=header.id, places=places, tensors=()), output_of(output))
+
+    def _submitted(self, header: ActivationsHeader, content: memoryview) -> Future[Answer]:
+        """Check and decode activations, and queue them."""
+        units = self._tier.units
+        start, codec = units.index(header.start), self._codec(header.codec)
+        like = units.like(header.samples, start)
+        if size_of(like) > self._limit:
+            raise RunError(f"{header.samples} samples are too many: their activations have {size_of(like)} bytes")
+        messages = unpack(header.tensors, content, codec.emits(like, header.samples))
+        activations = codec.decode(messages, like, header.samples)
+        return self.batcher.submit(_Task(activations, start, header.samples))

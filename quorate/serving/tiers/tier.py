@@ -1,0 +1,167 @@
+"""Split inference: a tier computes the first units of a model, and the next one the rest.
+
+If the next tier does not answer in time, or is busy, this one computes the rest itself: it has the whole model. Either
+way the output has the same bits, unless a lossy codec or an early exit is on the way.
+
+Source: Kang et al., "Neurosurgeon: collaborative intelligence between the cloud and mobile edge", ASPLOS 2017.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.serving.tiers.activation_codec import ActivationCodec
+from quorate.serving.tiers.answer import Answer
+from quorate.training.activations import Activations, each_of
+from quorate.training.inference_units import InferenceUnits
+
+if TYPE_CHECKING:
+    from quorate.serving.tiers.link import Link  # needs gRPC
+
+_SMOOTHING = 0.2  # weight of the latest measurement in a mean
+_QUIET = 60.0  # seconds between two lines of the log
+_AGAIN = 2.0  # seconds after which the slower way is measured again
+
+
+class _Pace:
+    """Which of two ways to compute the rest has been faster lately: "next" or "own"."""
+
+    def __init__(self) -> None:
+        self._lock, self._mean, self._since = threading.Lock(), dict[str, float](), dict[str, float]()
+
+    def choose(self) -> str:
+        """Return the faster way, or one that was not measured for a while."""
+        with self._lock:
+            now = time.monotonic()
+            for way in ("next", "own"):
+                if now - self._since.get(way, now - 2 * _AGAIN) > _AGAIN:
+                    self._since[way] = now
+                    return way
+            return min(self._mean, key=self._mean.__getitem__, default="next")
+
+    def measured(self, way: str, seconds: float) -> None:
+        """Record how long a way took."""
+        with self._lock:
+            mean = self._mean.get(way, seconds)
+            self._mean[way], self._since[way] = mean + _SMOOTHING * (seconds - mean), time.monotonic()
+
+
+@dataclass(frozen=True)
+class NextTier:
+    """How a tier shares its work with the next one.
+
+    Args:
+        cut: number of the first unit that the next tier computes.
+        fastest: let it compute only while that is faster than to compute everything here.
+    """
+
+    link: Link
+    cut: int
+    codec: ActivationCodec
+    fastest: bool = False
+
+
+class EarlyExit(NamedTuple):
+    """A classifier that answers for the rest of the model if it is sure enough.
+
+    Args:
+        after: number of the unit whose output it takes.
+        classify: returns logits (n, classes).
+        threshold: the least probability of the most likely class.
+    """
+
+    after: int
+    classify: Callable[[Tensor], Tensor]
+    threshold: float
+
+
+class Tier:
+    """Computes a model's output from activations on.
+
+    Args:
+        name: "device", "edge" or "cloud".
+        following: None: this tier computes all units.
+        exits: on this tier, in their order.
+        log: receives a line, once a minute at most, when this tier computes what was meant for the next one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        units: InferenceUnits,
+        following: NextTier | None = None,
+        exits: Sequence[EarlyExit] = (),
+        log: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self.name, self.units, self.following, self._exits = name, units, following, tuple(exits)
+        self._pace, self._log, self._told = _Pace(), log, -inf
+
+    def compute(self, activations: Activations, start: int, samples: int) -> Answer:
+        """Compute the units from `start` on, here or also on the next tier.
+
+        Raises:
+            RecipeError: if the model can't take these inputs.
+        """
+        for leave in self._exits:
+            if leave.after < start:
+                continue
+            activations, start = self.units.compute(activations, start, leave.after + 1), leave.after + 1
+            assert isinstance(activations, Tensor)
+            with torch.no_grad():
+                logits = leave.classify(activations)
+            stay = logits.softmax(dim=1).amax(dim=1) < leave.threshold
+            if not stay.all():
+                return self._left(logits, activations, stay, start)
+        return self._rest(activations, start, samples)
+
+    def _left(self, logits: Tensor, activations: Tensor, stay: Tensor, start: int) -> Answer:
+        """Return the answers of the samples that leave here, and of the others, which stay (n,) in the model."""
+        places = [f"{self.name} (early exit)"] * len(stay)
+        if stay.any():
+            later = self.compute(activations[stay], start, int(stay.sum()))
+            logits[stay] = later.output
+            for number, place in zip(stay.nonzero().flatten().tolist(), later.places, strict=True):
+                places[number] = place
+        return Answer(logits, tuple(places))
+
+    def _rest(self, activations: Activations, start: int, samples: int) -> Answer:
+        following = self.following
+        if following is not None:
+            reached = max(start, following.cut)
+            activations, start = self.units.compute(activations, start, reached), reached
+            up = following.link.state.up
+            if up and (not following.fastest or self._pace.choose() == "next"):
+                began = time.monotonic()
+                try:
+                    return self._by_next(following, activations, start, samples)
+                except QuorateError as error:  # it is computed here instead
+                    self._tell(samples, following, error)
+                finally:
+                    self._pace.measured("next", time.monotonic() - began)
+        began = time.monotonic()
+        output = self.units.compute(activations, start, len(self.units.names))
+        self._pace.measured("own", time.monotonic() - began)
+        assert isinstance(output, Tensor)
+        return Answer(output, (self.name,) * samples)
+
+    def _tell(self, samples: int, following: NextTier, error: QuorateError) -> None:
+        """Log why some samples are computed here, unless the link has logged that it is down."""
+        now = time.monotonic()
+        if following.link.state.up and now - self._told > _QUIET:
+            self._told = now
+            hint = "" if error.hint is None else f" ({error.hint})"
+            self._log(f"{self.name}: {samples} samples are computed here: {error.problem}{hint}")
+
+    def _by_next(self, following: NextTier, activations: Activations, start: int, samples: int) -> Answer:
+        codec, (output,) = following.codec, self.units.like(samples, len(self.units.names))
+        messages = codec.encode(each_of(activations), samples)
+        return following.link.compute(self.units.names[start], codec.name, samples, messages, output)

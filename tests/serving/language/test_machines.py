@@ -1,0 +1,56 @@
+"""A run's language model on two machines, over gRPC and HTTP on this one."""
+
+import json
+import threading
+from dataclasses import replace
+
+import pytest
+
+from quorate.core.errors import RecipeError
+from quorate.core.tiers import Tier
+from quorate.network.identity import provisioning
+from quorate.serving.endpoint.http_endpoint import Endpoint, listening
+from quorate.serving.endpoint.start import Asked, running
+from quorate.serving.language import model
+from quorate.serving.language.client import text_from
+from quorate.serving.language.placement import Division, placement_of
+from quorate.serving.placement import plan
+from quorate.serving.tiers.batching import BatchSettings
+from quorate.tasks.language.generation import Sampling, text_after
+from tests.commands import until
+from tests.tasks.language.models import trained
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return trained(tmp_path_factory.mktemp("language"), layers=3)
+
+
+def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_path):
+    tiers = [Tier(name=name, speed=1e9, uplink=1e6) for name in ("laptop", "desk")]
+    plan.write(run, placement_of(Division((1, 2), (None, None), 0.1), tiers))
+    provisioning.init(tmp_path / "net", hosts=["localhost"])
+    provisioning.invite(tmp_path / "net", "desk")
+    asked = Asked(run, BatchSettings(), role="leader", identity=tmp_path / "net", listen="localhost:0")
+    with running(asked) as leader:
+        bundle = json.loads((tmp_path / "net" / "invitations" / "desk.json").read_text())
+        port = leader.address.rpartition(":")[2]
+        (own := tmp_path / "desk.json").write_text(json.dumps(bundle | {"addresses": [f"localhost:{port}"]}))
+        own.chmod(0o600)
+        with running(replace(asked, role="worker", identity=None, invitation=own)) as worker:
+            thread = threading.Thread(target=worker.wait)
+            thread.start()
+            until(lambda: leader.health()["machines"]["desk"]["connected"])
+            with listening("127.0.0.1:0", Endpoint(None, dict, dict), leader.handler) as url:
+                sampling = Sampling(50, seed=1)
+                found = list(text_from(url, run.name, "abc", False, sampling))
+        thread.join()
+    whole = model.load(run)
+    expected = list(text_after(whole, whole.tokens.encode("abc"), sampling))
+    assert "".join(each.text for each in found) == "".join(each.text for each in expected)
+    assert (found[-1].tokens, found[-1].finish) == (expected[-1].tokens, expected[-1].finish)
+
+
+def test_roles_of_other_models_are_refused(run):
+    with pytest.raises(RecipeError, match="--as cloud is not for language models"):
+        running(Asked(run, BatchSettings(), role="cloud")).__enter__()

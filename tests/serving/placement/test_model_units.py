@@ -1,0 +1,62 @@
+"""A run's trained model as units."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from quorate.core.errors import RecipeError
+from quorate.core.tiers import Tier
+from quorate.runs.final_model import Final
+from quorate.serving.placement.model_units import Work, units_of
+from quorate.tasks import Data, Task
+from quorate.training.activations import each_of
+
+
+def final_of(build):
+    data = Data(torch.randn(8, 3, 6, 6), torch.arange(8) % 2)
+    return Final(build().eval(), Task(build, functional.cross_entropy, data, data), Path(), None)
+
+
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.one, self.norm, self.two = nn.Conv2d(3, 3, 3, padding=1), nn.BatchNorm2d(3), nn.Conv2d(3, 3, 3, padding=1)
+        self.last = nn.Linear(108, 2)
+
+    def forward(self, x):
+        return self.last((x + self.two(functional.relu(self.norm(self.one(x))))).flatten(1))
+
+
+def test_units_of_a_residual_network_compute_the_model():
+    final = final_of(Residual)
+    units, x = units_of(final), final.task.test.x
+    given = x
+    for unit, like in zip(units.modules.values(), units.shapes, strict=False):
+        assert [each.shape[1:] for each in each_of(given)] == [each.shape[1:] for each in each_of(like)]
+        given = unit(*each_of(given))
+    assert torch.equal(given, final.module(x))
+    assert len(each_of(units.shapes[1])) == 2  # the connection past the layer
+
+
+def test_work_counts_multiplications_additions_and_parameters():
+    final = final_of(lambda: nn.Sequential(nn.Flatten(), nn.Linear(108, 10), nn.ReLU(), nn.Linear(10, 2)))
+    works = units_of(final).works(timed=False)
+    assert works[1] == Work(2 * 1090 + 10, 4 * 1090)
+    assert works[1].on(Tier(name="a", speed=1000)) == pytest.approx(2.19)
+    assert works[1].on(Tier(name="a", speed=1000, memory_rate=1000)) == pytest.approx(4.36)
+    assert all(work.measured > 0 for work in units_of(final).works(timed=True))
+
+
+class Odd(nn.Sequential):
+    def forward(self, x):
+        return 2 * super().forward(x)
+
+
+def test_a_sequence_with_a_forward_of_its_own_is_refused():
+    with pytest.raises(RecipeError, match="`Odd` does more than to apply its layers in order"):
+        units_of(final_of(lambda: Odd(nn.Flatten(), nn.Linear(108, 2))))

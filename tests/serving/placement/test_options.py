@@ -1,0 +1,13 @@
+"""An option knows which units get their input from another tier."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.serving.placement.forecast import Forecast
+from quorate.serving.placement.options import Option
+
+
+@pytest.mark.parametrize(("places", "sent"), [((0, 0, 2), (2,)), ((1, 1, 2), (0, 2)), ((0, 0, 0), ())])
+def test_what_is_sent_enters_a_later_tier(places, sent):
+    assert Option(places, None, Forecast(1.0, 0.0, 1.0, None)).sent == sent

@@ -1,0 +1,66 @@
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from quorate.core.errors import RunError
+from quorate.serving.private.simulation import batch_size
+from tests.commands import call, refusal, write_recipe
+from tests.tiny import randn
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    """A run with a digit classifier."""
+    folder = tmp_path_factory.mktemp("private")
+    with pytest.MonkeyPatch.context() as patched:
+        assert call(patched, "run", write_recipe(folder), "--simulate", 2, "--out", folder / "run") == 0
+    return folder / "run"
+
+
+def test_private_predictions_are_those_of_the_model(run, tmp_path, monkeypatch, capsys):
+    assert call(monkeypatch, "predict", run, "--json") == 0
+    plain = json.loads(capsys.readouterr().out)
+    assert call(monkeypatch, "predict", run, "--private", "--json", "--out", tmp_path / "p.npz") == 0
+    captured = capsys.readouterr()
+    found = json.loads(captured.out)
+    assert np.mean(np.array(found["prediction"]) == plain["prediction"]) > 0.99
+    assert found["measures"]["accuracy"] == pytest.approx(plain["measures"]["accuracy"], abs=0.01)
+    assert found["private"]["rounds"] == 8
+    assert found["private"]["sent_bytes"] > found["private"]["dealt_bytes"] > 0
+    assert "8 rounds per batch of 359" in captured.err
+    with np.load(tmp_path / "p.npz") as written:
+        assert written["prediction"].tolist() == found["prediction"]
+        assert written.files == ["prediction"]
+
+
+def test_slower_links_cost_time(run, tmp_path, monkeypatch, capsys):
+    text = 'seconds_per_sample = 0.0\nuplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = '
+    (tmp_path / "near.toml").write_text(text + "0.0")
+    (tmp_path / "far.toml").write_text(text + '"10 s"')
+    seconds = []
+    for name in ("near", "far"):
+        assert call(monkeypatch, "predict", run, "--private", "--json", "--cluster", tmp_path / f"{name}.toml") == 0
+        seconds.append(json.loads(capsys.readouterr().out)["private"]["seconds"])
+    assert seconds[1] - seconds[0] > 8 * 20
+
+
+def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
+    np.save(tmp_path / "large.npy", np.full((1, 64), 1e4, dtype=np.float32))
+    said = refusal(monkeypatch, capsys, "predict", run, tmp_path / "large.npy", "--private")
+    assert said.startswith("an input is 10000, and private prediction takes numbers below 4096")
+    assert "--private --cluster" in refusal(monkeypatch, capsys, "predict", run, "--cluster", "mixed")
+
+
+def test_a_layer_with_too_large_outputs_is_named():
+    model = nn.Sequential(nn.Linear(4, 4), nn.ReLU())
+    assert batch_size(model, randn(3, 4)) == 1000
+    with torch.no_grad():
+        model[0].weight.fill_(3000.0)
+        model[0].bias.zero_()
+    with pytest.raises(RunError, match=r"layer 0 of this model, Linear.* computes numbers up to 12000"):
+        batch_size(model, torch.ones(3, 4))
