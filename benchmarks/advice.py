@@ -20,11 +20,11 @@ from figures import figure, run
 
 from quorate.core.errors import QuorateError
 from quorate.runs import run as runs
-from quorate.runs.advice.search import Advice, advise
-from quorate.runs.advice.simulations import Reached, Simulations, Trainings, candidate
-from quorate.runs.advice.store import CurveStore
-from quorate.runs.advice.strategies import Strategy, strategies
 from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.advice.search import Advice, advise
+from quorate.studies.advice.simulations import Reached, Simulations, Trainings, candidate
+from quorate.studies.advice.store import CurveStore
+from quorate.studies.advice.strategies import Strategy, strategies
 
 CLUSTERS = ("mixed", "offices", "volunteers", "one_slow", "data_centre")
 SEEDS = 3

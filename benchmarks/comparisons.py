@@ -29,9 +29,9 @@ from typing import Any
 import numpy as np
 from figures import figure, run
 
-from quorate.runs.experiments.statistics import differences, interval
-from quorate.runs.experiments.trials import TRIALS, carry_out
 from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.studies.experiments.statistics import differences, interval
+from quorate.studies.experiments.trials import TRIALS, carry_out
 
 DRAWN: dict[str, tuple[Callable[[np.random.Generator, int], Any], float]] = {
     "normal": (lambda rand, count: rand.normal(size=count), 0.0),
@@ -60,7 +60,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from quorate.runs import run
-from quorate.runs.experiments.variants import Variant, parse, variants
+from quorate.studies.experiments.variants import Variant, parse, variants
 from quorate.runs.recipe.given import source_of
 from quorate.runs.run_folder import WITHOUT_REPORT
 source = source_of("federated/fed_avg", {})

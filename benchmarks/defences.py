@@ -36,9 +36,9 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.pre_aggregators.nearest_neighbor_mixing import nearest_neighbor_mixing
 from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.runs.experiments.trials import carry_out
 from quorate.runs.recipe.given import recipe_of
 from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.experiments.trials import carry_out
 from quorate.tasks import Data, Task
 from quorate.tasks.mnist import mnist
 

@@ -28,7 +28,7 @@ import torch
 from figures import data_folder, figure, run, skip
 
 import quorate
-from quorate.runs.experiments.workers import cores
+from quorate.studies.experiments.workers import cores
 
 BIN_MEANS = {"name": "bin_means"}
 FEEDBACK = {"name": "error_feedback"}

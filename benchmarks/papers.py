@@ -20,11 +20,11 @@ from typing import Any
 import torch
 from figures import HERE, RESULTS, data_folder, figure, run, skip
 
-from quorate.runs.experiments.experiment import Options, Row, outcomes_of
-from quorate.runs.experiments.measure import Measure, wanted
-from quorate.runs.experiments.statistics import interval
-from quorate.runs.experiments.variants import Variant
 from quorate.runs.recipe.given import source_of
+from quorate.studies.experiments.experiment import Options, Row, outcomes_of
+from quorate.studies.experiments.measure import Measure, wanted
+from quorate.studies.experiments.statistics import interval
+from quorate.studies.experiments.variants import Variant
 
 RECIPES = HERE.parent / "recipes" / "papers"
 

@@ -10,16 +10,16 @@ if sys.platform == "win32":
     raise ImportError("Quorate does not run on Windows: install it in WSL 2 (`wsl --install`)")
 
 if TYPE_CHECKING:
+    from quorate.api import compare as compare
+    from quorate.api import load as load
+    from quorate.api import resume as resume
+    from quorate.api import simulate as simulate
+    from quorate.api import sweep as sweep
     from quorate.engines.processes.ddp_hook import ddp_hook as ddp_hook
     from quorate.engines.processes.distributed import distributed as distributed
     from quorate.engines.processes.distributed import split_batches as split_batches
     from quorate.engines.processes.overlap import Overlap as Overlap
     from quorate.engines.processes.training_loop import Driven as Driven
-    from quorate.runs.api import compare as compare
-    from quorate.runs.api import load as load
-    from quorate.runs.api import resume as resume
-    from quorate.runs.api import simulate as simulate
-    from quorate.runs.api import sweep as sweep
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start
 

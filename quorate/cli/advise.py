@@ -12,7 +12,7 @@ from quorate.cli.options import Data, Json, Machines, RecipeFile, Seed, err_cons
 from quorate.core.files import to_json, typed
 
 if TYPE_CHECKING:
-    from quorate.runs.advice.search import Advice
+    from quorate.studies.advice.search import Advice
 
 _PARTS = 1000  # of the progress bar
 
@@ -44,10 +44,10 @@ def advise(
 ) -> None:
     """Find the cheapest way to train on some machines: strategies are simulated until they reach a target."""
     from quorate.runs import run as runs
-    from quorate.runs.advice import report as drawing
-    from quorate.runs.advice.advised_recipe import place_of, write_recipe
-    from quorate.runs.advice.search import advise as search
-    from quorate.runs.advice.store import ADVICE
+    from quorate.studies.advice import report as drawing
+    from quorate.studies.advice.advised_recipe import place_of, write_recipe
+    from quorate.studies.advice.search import advise as search
+    from quorate.studies.advice.store import ADVICE
 
     chosen, place = runs.load_recipe(recipe, seed, workers, cluster), place_of(recipe, out)
     try:

@@ -38,9 +38,9 @@ def attack(
     as_json: Json = False,
 ) -> None:
     """Run a recipe under every attack, with its own defence, plain averaging and other defences, as a table."""
-    from quorate.runs import attack_matrix
     from quorate.runs import run as runs
-    from quorate.runs.report import attacks as drawing
+    from quorate.studies import attack_matrix
+    from quorate.studies import attack_report as drawing
 
     chosen = runs.load_recipe(recipe, seed, None)
     cells, skipped = attack_matrix.plan(chosen, attacks, defences, partitions)

@@ -29,8 +29,8 @@ def audit(
     as_json: Json = False,
 ) -> None:
     """Attack a recipe's own run, to see what it reveals about the training data, and what to change."""
-    from quorate.runs.privacy_audit import comparison
-    from quorate.runs.report import privacy_audit as drawing
+    from quorate.studies.privacy_audit import comparison
+    from quorate.studies.privacy_audit import report as drawing
 
     subject = comparison.subject_of(recipe, seed, data)
     where = out or Path("audits") / subject.recipe.name

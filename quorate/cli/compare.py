@@ -26,7 +26,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import require_replaceable, to_json
 
 if TYPE_CHECKING:
-    from quorate.runs.experiments.experiment import Experiment, Options
+    from quorate.studies.experiments.experiment import Experiment, Options
 
 _PARTS = 1000  # of the progress bar
 Workers = Annotated[int | None, typer.Option(metavar="N", help="Simulate N workers for every recipe.")]
@@ -85,9 +85,9 @@ def compare(
         what = "--leakage compares" if leakage else "folders of runs are compared"
         raise RecipeError(f"{what} single runs, without --seeds and --tune", "name recipes, or leave these out")
     with _experiment(seeds, seed, simulate, cluster, data, processes) as options:
-        from quorate.runs.experiments import commands, variants
-        from quorate.runs.experiments.measure import wanted
         from quorate.runs.recipe.given import source_of
+        from quorate.studies.experiments import commands, variants
+        from quorate.studies.experiments.measure import wanted
 
         sources = [source_of(path, {}) for path in recipes]
         grid = variants.parse(tune or [])
@@ -118,9 +118,9 @@ def sweep(
     """Run a recipe with each combination of some settings' values, and several seeds."""
     _require_files(out, table)
     with _experiment(seeds, seed, simulate, cluster, data, processes) as options:
-        from quorate.runs.experiments import commands, variants
-        from quorate.runs.experiments.measure import wanted
         from quorate.runs.recipe.given import source_of
+        from quorate.studies.experiments import commands, variants
+        from quorate.studies.experiments.measure import wanted
 
         found = commands.sweep(source_of(recipe, {}), variants.parse(values), options, wanted(target, metric))
     _show(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
@@ -146,11 +146,11 @@ def _experiment(
     processes: int | None,
 ) -> Iterator[Options]:
     """Yield the options of an experiment, which draws its progress, and can be interrupted."""
-    from quorate.runs.experiments import workers as pool
+    from quorate.studies.experiments import workers as pool
 
-    pool.prepare("quorate.runs.experiments.trials")  # meanwhile, this process imports torch, too
-    from quorate.runs.experiments.experiment import Options
-    from quorate.runs.experiments.trials import TRIALS
+    pool.prepare("quorate.studies.experiments.trials")  # meanwhile, this process imports torch, too
+    from quorate.studies.experiments.experiment import Options
+    from quorate.studies.experiments.trials import TRIALS
 
     try:
         with _progress() as progress:
@@ -177,7 +177,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
 
 
 def _show(found: Experiment, title: str, out: Path, table: Path | None, as_json: bool) -> None:
-    from quorate.runs.experiments import page, tables
+    from quorate.studies.experiments import page, tables
 
     out_console.print(tables.headline(found), markup=False)
     out_console.print(tables.table(found))

@@ -34,8 +34,8 @@ def measure(
     """Measure machines and their links for a recipe, and write a cluster file: --workers N here, or under torchrun."""
     from quorate.core.torchrun import under_torchrun
     from quorate.engines.processes.process_group import group
-    from quorate.runs import measurement
     from quorate.runs import run as runs
+    from quorate.studies import measurement
 
     if under_torchrun():
         if workers is not None:
@@ -58,7 +58,7 @@ def measure(
 
 
 def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
-    from quorate.runs import measurement
+    from quorate.studies import measurement
 
     if out is not None:
         before = measurement.write(out, chosen, machines)
@@ -77,8 +77,8 @@ def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path |
 def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = None) -> None:
     """Measure as one rank; started by `quorate measure --workers`."""
     from quorate.engines.processes.launcher import die_with_parent, report
-    from quorate.runs import measurement
     from quorate.runs import run as runs
+    from quorate.studies import measurement
 
     die_with_parent()
     try:

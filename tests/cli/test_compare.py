@@ -10,7 +10,7 @@ import polars
 import pytest
 
 from quorate.runs import run_folder
-from quorate.runs.experiments.trials import TRIALS
+from quorate.studies.experiments.trials import TRIALS
 from tests.commands import call, output_of, refusal, started, until, write_recipe, write_task
 
 

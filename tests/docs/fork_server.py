@@ -26,7 +26,11 @@ _PRELOADED = [
     *("quorate.cli.commands", "quorate.runs.run", "quorate.runs.process_worker", "quorate.runs.final_model"),
     *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.serving.endpoint.roles"),
     *("quorate.runs.proofs.recorder", "quorate.proofs.verification", "quorate.proofs.response"),
-    *("quorate.runs.attack_matrix", "quorate.runs.privacy_audit.comparison", "quorate.serving.placement.planning"),
+    *(
+        "quorate.studies.attack_matrix",
+        "quorate.studies.privacy_audit.comparison",
+        "quorate.serving.placement.planning",
+    ),
     *("sklearn.datasets", "scipy.stats", "tensorboardX", "torch.distributed.run", "torch.fx"),
     *("plotly.graph_objs._figure", "plotly.graph_objs._scatter", "plotly.subplots"),
 ]

@@ -15,9 +15,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from quorate.runs import attack_matrix, run, run_folder
+from quorate.runs import run, run_folder
 from quorate.runs.federation.handshake import configuration
 from quorate.runs.recipe.recipe import load, parse
+from quorate.studies import attack_matrix
 from tests.commands import call, result
 
 SAMPLES = Path(__file__).parent / "v0_1"

@@ -8,11 +8,12 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
-from quorate.runs import attack_matrix, run_folder
 from quorate.runs import run as runs
-from quorate.runs.privacy_audit.run_views import load as load_audited
-from quorate.runs.privacy_audit.run_views import views_of
+from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
+from quorate.studies import attack_matrix
+from quorate.studies.privacy_audit.run_views import load as load_audited
+from quorate.studies.privacy_audit.run_views import views_of
 from tests.commands import write_recipe
 
 pytestmark = pytest.mark.usefixtures("without_reports")

@@ -7,12 +7,12 @@ from functools import partial
 from pathlib import Path
 
 from quorate.cli.options import err_console, out_console, progress_bar
-from quorate.runs.leakage import AUDITS
-from quorate.runs.leakage import leakage as audited
 from quorate.runs.recorder import Progress
-from quorate.runs.report import leakage as drawing
-from quorate.runs.report.leakage import Leakage
 from quorate.runs.report.run_record import load
+from quorate.studies import leakage_report as drawing
+from quorate.studies.leakage import AUDITS
+from quorate.studies.leakage import leakage as audited
+from quorate.studies.leakage_report import Leakage
 
 _PARTS = 1000  # of the progress bar of an audit
 

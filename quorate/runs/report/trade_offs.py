@@ -16,7 +16,7 @@ TITLE = "Accuracy against cost"
 
 
 class Finding(Protocol):
-    """What was found out about a run besides its own records, such as `quorate.runs.report.leakage.Leakage`."""
+    """What was found out about a run besides its own records, such as `quorate.studies.leakage_report.Leakage`."""
 
     def tables(self, records: Sequence[RunRecord], found: Sequence[Any]) -> Iterable[tuple[Any, ...]]:
         """Return tables on the findings about all runs: title, headings, rows, explanation and kind of marks."""

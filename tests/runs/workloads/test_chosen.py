@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from quorate.runs.advice.costs import costs_of_step
-from quorate.runs.advice.strategies import strategies
 from quorate.runs.forecast import forecast, summary
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
+from quorate.studies.advice.costs import costs_of_step
+from quorate.studies.advice.strategies import strategies
 
 RECIPE = """
 workers = 2

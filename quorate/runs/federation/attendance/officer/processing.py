@@ -17,7 +17,7 @@ from quorate.runs.federation.attendance.site import Site, Training
 
 AUDIT = "audit"
 """Folder in that of a run, in which `quorate audit` leaves what it has measured for the report."""
-_PARTS = "parts.jsonl"  # of an audit; see `quorate.runs.privacy_audit.audit`
+_PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
 _WITHOUT_DATA = ("keys", "shares", "survivors")  # kinds of messages that don't depend on a site's data
 _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit

@@ -1,0 +1,226 @@
+"""What `quorate advise` has found: the ranking, the reasons, and the trade-off between two costs."""
+
+from __future__ import annotations
+
+import html
+import itertools
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+
+from rich.table import Table
+from rich.text import Text
+
+from quorate.core import units
+from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.page import document, section, written
+from quorate.runs.report.table import printable
+from quorate.studies.advice.costs import OBJECTIVES, Objective, objectives_of
+from quorate.studies.advice.search import Advice, Outcome
+
+NAME = "advice.html"
+_SHOWN, _OTHERS = 8, 5  # strategies in the terminal, and lines on others
+_GREY = "#9aa1ab"
+
+
+def _objectives(advice: Advice) -> dict[str, Objective]:
+    return objectives_of(advice.recipe.cluster)
+
+
+def _columns(advice: Advice) -> list[str]:
+    """Return the names of the costs that are known, the one that is to be least first."""
+    known = [name for name in OBJECTIVES if advice.best.costs.get(name) is not None]
+    return sorted(known, key=lambda name: name != advice.least)
+
+
+def _measure(advice: Advice, outcome: Outcome) -> str:
+    """Return what a model is worth if all have done the same number of steps; else the number of steps."""
+    measures = outcome.measures or {}
+    name = "accuracy" if "accuracy" in measures else "test_loss"
+    return f"{measures[name]:.4f}" if advice.goal.target is None and name in measures else units.count(outcome.steps)
+
+
+def _heads(advice: Advice) -> list[str]:
+    measures = advice.best.measures or {}
+    last = "steps" if advice.goal.target is not None else "accuracy" if "accuracy" in measures else "loss"
+    return [*(_objectives(advice)[name].title for name in _columns(advice)), last]
+
+
+def _cells(advice: Advice, outcome: Outcome) -> list[str]:
+    return [
+        *(_objectives(advice)[name].write(outcome.costs.get(name)) for name in _columns(advice)),
+        _measure(advice, outcome),
+    ]
+
+
+def table(advice: Advice) -> Table:
+    """Return the ranking for the terminal: the cheapest strategies, and the recipe as it is."""
+    drawn = Table(box=None, pad_edge=False)
+    drawn.add_column("")
+    drawn.add_column("strategy")
+    for head in _heads(advice):
+        drawn.add_column(head, justify="right", no_wrap=True)
+    for place, outcome in enumerate(advice.ranking, start=1):
+        if place <= _SHOWN or outcome is advice.as_it_is:
+            style = "bold green" if place == 1 else ""
+            cells = [str(place), printable(outcome.strategy.name), *_cells(advice, outcome)]
+            drawn.add_row(*(Text(cell, style) for cell in cells))
+    return drawn
+
+
+def others(advice: Advice) -> list[str]:
+    """Return lines on strategies that are not in the ranking, those of one reason together."""
+    groups = defaultdict[str, list[str]](list)
+    for outcome in advice.outcomes:
+        if outcome.status in ("stopped", "missed"):
+            groups[f"{outcome.why}: {_last(advice, outcome)}"].append(outcome.strategy.name)
+        elif outcome.status == "refused":
+            groups[f"refused: {outcome.why}"].append(outcome.strategy.name)
+    lines = [f"-  {printable('; '.join(names))}: {printable(why)}" for why, names in groups.items()]
+    hidden = len(lines) - _OTHERS
+    count = sum(outcome.status == "forecast" for outcome in advice.outcomes)
+    return [
+        *lines[:_OTHERS],
+        *([f"-  {hidden} more in the report"] if hidden > 0 else []),
+        *([f"-  {count} others: not simulated, since by forecast they cost more"] if count else []),
+    ]
+
+
+def _last(advice: Advice, outcome: Outcome) -> str:
+    """Return how far a simulation has come."""
+    target, objective = advice.goal.target, _objectives(advice)[advice.least]
+    value = None if target is None else (outcome.measures or {}).get(target.measure)
+    came = "" if target is None or value is None else f"{target.measure.replace('test_loss', 'loss')} {value:.4g}, "
+    return f"{came}{objective.title} {objective.write(outcome.costs.get(advice.least))}"
+
+
+def reasons(advice: Advice) -> list[str]:
+    """Return why the first choice is the first, and what is to be known about it."""
+    best, before, objective = advice.best, advice.as_it_is, _objectives(advice)[advice.least]
+    lines = []
+    if best is before:
+        lines.append("No other strategy is cheaper than the recipe as it is.")
+    elif before.steps and before.status != "refused":
+        each = [(one.own_costs[advice.least] or 0.0) / one.steps for one in (best, before)]
+        kept = "would need" if before.status == "reached" else "had not got there after"
+        step = f"{objective.write(each[0])} instead of {objective.write(each[1])}"
+        if advice.least == "money" and each[1] > 0:  # of a step, it is mostly less than a cent
+            step = f"{100 * each[0] / each[1]:.2g} % of what it does in the recipe as it is"
+        lines.append(
+            f"A step costs {step}, and {best.steps} steps are enough, where the recipe as it is {kept} {before.steps}."
+        )
+    if best.strategy.left_out:
+        lines.append(
+            "The data of the machines that are left out are divided among the others; --all-machines leaves none out."
+        )
+    described = max((rank for node in advice.recipe.cluster.node for rank in node.ranks), default=0) + 1
+    if described > advice.recipe.workers:
+        lines.append(
+            f"The cluster describes {described} machines, and only the first {advice.recipe.workers} are workers;"
+            f" --workers {described} takes all."
+        )
+    if advice.alone is not None:
+        cost = objective.write(advice.alone.costs[advice.least])
+        lines.append(f"If all data may lie on one machine, {advice.alone.strategy.name} is cheaper still: {cost}.")
+    several = [str(place) for place, each in enumerate(advice.ranking, start=1) if each.seeds > 1]
+    if several:
+        lines.append(f"Costs are means over {best.seeds} seeds in row{'s' * (len(several) > 1)} {', '.join(several)}.")
+    return lines
+
+
+def write(advice: Advice, to: Path) -> Path:
+    """Write the report, and return its path.
+
+    Raises:
+        QuorateError: if it can't be written.
+    """
+    title, numbers = f"How to train {advice.recipe.name}", itertools.count(1)
+    goal = f"{advice.goal}" if advice.given else f"{advice.goal}, which the recipe reaches as it is"
+    lead = f"{advice.recipe.workers} machines; goal: {goal}; least {_objectives(advice)[advice.least].title}"
+    parts = [f'<h1>{html.escape(title)}</h1>\n<p class="lead">{html.escape(lead)}</p>']
+    parts += [_ranking(advice), *(section(picture, numbers) for picture in [trade_off(advice)]), _rest(advice)]
+    return written(document(html.escape(title), "\n".join(parts)), to)
+
+
+def _ranking(advice: Advice) -> str:
+    rows = [
+        [f"{place}. {one.strategy.name}", *_cells(advice, one)] for place, one in enumerate(advice.ranking, start=1)
+    ]
+    return _section("Ranking", ["strategy", *_heads(advice)], rows, " ".join(reasons(advice)), best=True)
+
+
+def _rest(advice: Advice) -> str:
+    objective = _objectives(advice)[advice.least]
+    rows = [
+        [
+            one.strategy.name,
+            objective.write(one.costs.get(advice.least)).replace(" ", "\N{NO-BREAK SPACE}"),
+            f"{one.status}: {one.why}",
+        ]
+        for one in advice.outcomes
+        if one.status != "reached"
+    ]
+    reading = (
+        "Stopped: the simulation ended when it had cost more than the best by a margin. Forecast: what the strategy"
+        " costs at least, if it learns as fast as the quickest; that was too much for a simulation."
+    )
+    return _section("Other strategies", ["strategy", objective.title, "why not"], rows, reading)
+
+
+def _section(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]], reading: str, best: bool = False) -> str:
+    """Return a table with its explanation; `best` marks the first row, and other tables hold text."""
+    aligned = "" if best else ' style="text-align: left"'
+    head = "".join(f"<th{aligned}>{html.escape(each)}</th>" for each in heads)
+    body = ""
+    for place, row in enumerate(rows):
+        mark = ' class="best"' if best and place == 0 else ""
+        body += f"<tr>{''.join(f'<td{mark}>{html.escape(each)}</td>' for each in row)}</tr>"
+    kind = "table" if best else "table text"
+    inside = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+    text = f'<p class="reading">{html.escape(reading)}</p>' if reading else ""
+    return f'<section><h2>{html.escape(title)}</h2><div class="{kind}">{inside}</div>{text}</section>'
+
+
+def trade_off(advice: Advice) -> Picture:
+    """Draw the strategies that reach the goal by two costs, with the Pareto front: what none beats in both."""
+    known = _columns(advice)
+    pairs = [(known[0], other) for other in known[1:] if other != "co2"][:2]
+    title = "Trade-off"
+    if not pairs:
+        return Picture(title, None, "There is nothing to draw: only one cost is known.")
+    figure = frame(height=420)
+    figure.set_subplots(rows=1, cols=len(pairs), horizontal_spacing=0.1)
+    fronts = []
+    for column, (x, y) in enumerate(pairs, start=1):
+        points = [(one.costs[x] or 0.0, one.costs[y] or 0.0, one.strategy.name) for one in advice.ranking]
+        front = pareto_front(points)
+        fronts.append(", ".join(name for _, _, name in sorted(front)))
+        for kept, colour, name in ((False, _GREY, "others"), (True, COLOURS[0], "Pareto front")):
+            shown = sorted(point for point in points if (point in front) == kept)
+            figure.add_scatter(
+                x=[each[0] for each in shown], y=[each[1] for each in shown],
+                text=[html.escape(each[2], quote=False) for each in shown],
+                mode="lines+markers" if kept else "markers", line={"shape": "hv", "width": 1}, name=name,
+                marker={"color": colour, "size": 11}, legendgroup=name, showlegend=column == 1,
+                hovertemplate=f"%{{text}}<br>{x} %{{x:.4g}}, {y} %{{y:.4g}}<extra></extra>", row=1, col=column,
+            )  # fmt: skip
+        for update, axis in ((figure.update_xaxes, x), (figure.update_yaxes, y)):
+            positive = all((one.costs[axis] or 0.0) > 0 for one in advice.ranking)
+            update(title_text=_axis(advice, axis), type="log" if positive else "linear", row=1, col=column)
+    reading = (
+        "A point per strategy that reaches the goal; further left and further down is cheaper. No strategy beats one on"
+        f" the Pareto front in both costs. On the left, these are: {fronts[0]}."
+    )
+    return Picture(title, figure, reading)
+
+
+def pareto_front(points: Sequence[tuple[float, float, str]]) -> list[tuple[float, float, str]]:
+    """Return the points than which no other is smaller in one coordinate, and not larger in the other."""
+    return [
+        each for each in points if not any(a <= each[0] and b <= each[1] and (a, b) != each[:2] for a, b, _ in points)
+    ]
+
+
+def _axis(advice: Advice, name: str) -> str:
+    unit = {"time": " (s)", "bytes": " (B)", "energy": " (J)", "co2": " (g)"}.get(name, "")
+    return _objectives(advice)[name].axis + unit

@@ -1,0 +1,319 @@
+"""Finds the cheapest strategy: forecasts what a step of each costs, and simulates the most promising ones.
+
+The recipe as it is comes first. Then strategies are simulated in the order of their expected costs. One that would cost
+more than the best even if it learned as fast as any other is not simulated, and a simulation ends as soon as it costs
+more than the best by a margin. Luck can halve a cost, so the first choice is confirmed with further seeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, replace
+from math import inf
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Literal
+
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.advice.costs import Costs, costs_of_step, require_objective
+from quorate.studies.advice.goal import Goal
+from quorate.studies.advice.simulations import Candidate, Reached, Simulations, Trainings, candidate
+from quorate.studies.advice.store import CurveStore
+from quorate.studies.advice.strategies import AS_IT_IS, Strategy, alone, require_replaceable, strategies
+from quorate.studies.advice.trial import simulate
+
+Progress = Callable[[float, dict[str, float]], None]
+"""Receives the share of strategies that are decided, and the measures of the latest evaluation."""
+Status = Literal["reached", "stopped", "missed", "forecast", "refused"]
+
+_MISSED: Status = "missed"
+_STOPPED: Status = "stopped"
+_MARGIN = 1.25  # times the least cost, above which a simulation ends
+_SEEDS = 3  # by whose mean the first choice is found, if others are near
+_NEAR = 2.0  # times the least cost
+_UNLUCKY = 4.0  # times the least cost, at which a simulation with another seed ends
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What became of a strategy.
+
+    Args:
+        status: "reached": its costs are those of a run that ends with the goal; "stopped": it cost more than others;
+            "missed": all steps were not enough; "forecast": it was not simulated, and costs at least so much;
+            "refused": it can't work.
+        steps: that the run takes, or had done.
+        why: it is not in the ranking.
+        seeds: over which costs are the mean.
+        own: the costs with the recipe's own seed, if there are several.
+    """
+
+    strategy: Strategy
+    status: Status
+    costs: Costs
+    steps: int = 0
+    measures: Mapping[str, float] | None = None
+    why: str = ""
+    seeds: int = 1
+    own: Costs | None = None
+
+    @property
+    def own_costs(self) -> Costs:
+        """The costs with the recipe's own seed."""
+        return self.costs if self.own is None else self.own
+
+
+@dataclass(frozen=True)
+class Advice:
+    """The result of a search.
+
+    Args:
+        recipe: the user's.
+        given: whether the user has set the goal; otherwise it is what the recipe reaches as it is.
+        least: the name of the cost by which strategies are ranked.
+        outcomes: the ranking, then all others.
+        evaluate: steps between evaluations of the best.
+        simulated: steps of single workers.
+        alone: the training on one machine, if that is cheaper still.
+    """
+
+    recipe: Recipe
+    goal: Goal
+    given: bool
+    least: str
+    outcomes: Sequence[Outcome]
+    evaluate: int
+    simulated: int
+    alone: Outcome | None = None
+
+    @property
+    def ranking(self) -> list[Outcome]:
+        """The strategies that reach the goal, the cheapest first."""
+        return [each for each in self.outcomes if each.status == "reached"]
+
+    @property
+    def best(self) -> Outcome:
+        """The first choice."""
+        return self.outcomes[0]
+
+    @property
+    def as_it_is(self) -> Outcome:
+        """What became of the user's recipe."""
+        return next(each for each in self.outcomes if each.strategy.name == AS_IT_IS)
+
+
+def advise(
+    recipe: Recipe,
+    target: str | None = None,
+    least: str = "time",
+    data: Path | None = None,
+    leave_out: bool = True,
+    progress: Progress = lambda share, measures: None,
+) -> Advice:
+    """Find the cheapest strategy for a recipe's task on the machines of its cluster.
+
+    Args:
+        target: e.g. "accuracy=0.95", "loss=0.2" or "steps=1000"; None: what the recipe reaches as it is.
+        least: a name in `OBJECTIVES`.
+        data: the folder of data sets.
+        leave_out: strategies may do without the slowest machines.
+
+    Raises:
+        QuorateError: if the recipe can't be compared, or no strategy reaches the goal.
+    """
+    require_replaceable(recipe)
+    require_objective(least, recipe.cluster)
+    trainings = Trainings(data)
+    training = trainings.of(recipe)
+    recipe = recipe.with_steps(training)
+    if recipe.steps is None:
+        raise RecipeError(
+            "the program has no number of `steps`, which others could do, too", "steps = 300 in [program]"
+        )
+    store, listed = CurveStore.of(recipe, training), strategies(recipe, leave_out)
+    goal = _goal(listed[0], trainings, target, recipe.steps, store)
+    if goal.target is None:  # a step of fewer machines has fewer samples
+        listed = [each for each in listed if not each.left_out]
+    search = Search(Simulations(store, goal, least), trainings, recipe.steps, progress, len(listed))
+    search.simulate(listed[0], inf)
+    search.decide_all(listed[1:])
+    if not search.ranking:
+        raise RunError(*_nothing(search.outcomes, goal))
+    search.confirm()
+    single = alone(recipe) if leave_out and goal.target is not None else None
+    cheaper = None if single is None else search.cheaper(single)
+    outcomes = sorted(search.outcomes, key=lambda each: _order(each, least))
+    best = search.candidates[outcomes[0].strategy.name]
+    done = search.simulations.steps
+    return Advice(recipe, goal, target is not None, least, outcomes, best.recipe.record.evaluate, done, cheaper)
+
+
+def _goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: int, store: CurveStore) -> Goal:
+    """Return the user's goal, or what the recipe reaches as it is."""
+    assert as_it_is.recipe is not None
+    if target is not None:
+        task = trainings.of(as_it_is.recipe).task
+        return Goal.parse(target, steps, ["test_loss", *task.metrics] if len(task.test) else [])
+    try:
+        first = candidate(as_it_is, trainings, steps)
+    except QuorateError as error:
+        problem = f"the recipe can't run as it is, so a target is needed: {error.problem}"
+        raise RecipeError(problem, "--target accuracy=0.95") from error
+    curve = store.get(first.recipe)
+    if curve is None or not curve.complete:
+        curve = simulate(first.recipe, first.training)
+        store.add(first.recipe, curve)
+    return Goal.of(curve.points[-1].measures, steps)
+
+
+class Search:
+    """The state of a search.
+
+    Args:
+        steps: of the user's recipe.
+        total: number of strategies.
+    """
+
+    def __init__(
+        self, simulations: Simulations, trainings: Trainings, steps: int, progress: Progress, total: int
+    ) -> None:
+        self.simulations, self._trainings, self._steps = simulations, trainings, steps
+        self._progress, self._total = progress, total
+        self.outcomes: list[Outcome] = []
+        self.candidates: dict[str, Candidate] = {}
+        self._best, self._fewest = inf, inf  # costs, and steps to the goal
+        simulations.progress = lambda measures: progress(self._share, dict(measures))
+
+    @property
+    def _share(self) -> float:
+        return min(1.0, len(self.outcomes) / self._total)
+
+    @property
+    def ranking(self) -> list[Outcome]:
+        """The strategies that reach the goal, the cheapest first."""
+        reached = [each for each in self.outcomes if each.status == "reached"]
+        return sorted(reached, key=lambda each: self._cost(each.costs))
+
+    def _add(self, strategy: Strategy, status: Status, costs: Costs, **more: Any) -> None:
+        self.outcomes.append(Outcome(strategy, status, costs, **more))
+        self._progress(self._share, {})
+
+    def decide_all(self, listed: Sequence[Strategy]) -> None:
+        """Decide on strategies, in the order of their expected costs."""
+        ready = []
+        for strategy in listed:
+            try:
+                if strategy.refused:
+                    raise RunError(strategy.refused)
+                made = candidate(strategy, self._trainings, self._steps)
+                costs = costs_of_step(made.recipe, made.training)
+            except QuorateError as error:
+                self._add(strategy, "refused", {}, why=error.problem)
+                continue
+            ready.append((self._cost(costs) * strategy.steps, costs, made))
+        ready.sort(key=lambda each: each[0])
+        known = dict[str, int]()
+        for _, costs, made in ready:
+            self._decide(made, costs, known)
+
+    def confirm(self) -> None:
+        """Simulate the first choice with further seeds, until it is one that is the first in the mean, too."""
+        if self.simulations.goal.target is None:
+            return
+        while True:
+            first, *others = self.ranking
+            near = [each for each in others if self._cost(each.costs) <= _NEAR * self._cost(first.costs)]
+            if first.seeds > 1 or not near:
+                return
+            self.outcomes[self.outcomes.index(first)] = self._confirmed(first)
+
+    def _confirmed(self, outcome: Outcome) -> Outcome:
+        """Return an outcome with its mean costs over several seeds."""
+        recipe, found = outcome.strategy.recipe, [outcome.costs]
+        assert recipe is not None
+        for more in range(1, _SEEDS):
+            other = replace(outcome.strategy, recipe=replace(recipe, seed=recipe.seed + more))
+            made = candidate(other, self._trainings, self._steps)
+            result = self.simulations.run(made, _UNLUCKY * self._cost(outcome.costs))
+            found.append(result.costs if isinstance(result, Reached) else result.last.costs)
+        return replace(outcome, costs=_mean(found), seeds=_SEEDS, own=outcome.costs)
+
+    def cheaper(self, strategy: Strategy) -> Outcome | None:
+        """Return what became of a further strategy if it is cheaper than the first choice."""
+        limit, search = self._cost(self.ranking[0].costs), copy(self)
+        search.outcomes = []
+        search.simulate(strategy, limit)
+        return next(iter(search.ranking), None)
+
+    def _cost(self, costs: Costs) -> float:
+        return costs[self.simulations.least] or 0.0
+
+    def _decide(self, made: Candidate, costs: Costs, known: dict[str, int]) -> None:
+        """Simulate a strategy, unless a forecast is enough.
+
+        Args:
+            costs: of a step.
+            known: the steps to the goal of strategies that learn alike.
+        """
+        strategy, steps = made.strategy, self._fewest
+        if strategy.alike in known:
+            steps, why = known[strategy.alike], "learns as a cheaper one does"
+        elif steps * self._cost(costs) > _MARGIN * self._best:
+            why = "a step costs too much"
+        else:
+            self.simulate(strategy, _MARGIN * self._best)
+            last = self.outcomes[-1]
+            if last.status != "refused":
+                known[strategy.alike] = last.steps
+            return
+        least = {name: None if cost is None else cost * steps for name, cost in costs.items()}
+        self._add(strategy, "forecast", least, steps=int(steps), why=why)
+
+    def simulate(self, strategy: Strategy, limit: float) -> None:
+        """Simulate a strategy up to a limit of its costs."""
+        try:
+            made = candidate(strategy, self._trainings, self._steps)
+            found = self.simulations.run(made, limit)
+        except QuorateError as error:
+            self._add(strategy, "refused", {}, why=error.problem)
+            return
+        self.candidates[strategy.name] = made
+        if isinstance(found, Reached):
+            self._best, self._fewest = min(self._best, self._cost(found.costs)), min(self._fewest, found.steps)
+            self._add(strategy, "reached", found.costs, steps=found.steps, measures=found.measures)
+            return
+        last, status = found.last, _MISSED if found.complete else _STOPPED
+        why = f"all {last.step} steps were not enough" if found.complete else "costs more than others"
+        self._add(strategy, status, last.costs, steps=last.step, measures=last.measures, why=why)
+
+
+def _mean(costs: Sequence[Costs]) -> Costs:
+    """Return the mean of each cost that is known."""
+    known = {name: [each[name] for each in costs] for name in costs[0]}
+    return {
+        name: None if None in values else fmean(value for value in values if value is not None)
+        for name, values in known.items()
+    }
+
+
+_RANKS = ("reached", "stopped", "missed", "forecast", "refused")
+
+
+def _order(outcome: Outcome, least: str) -> tuple[int, float]:
+    return _RANKS.index(outcome.status), outcome.costs.get(least) or 0.0
+
+
+def _nothing(outcomes: Sequence[Outcome], goal: Goal) -> tuple[str, str]:
+    """Return why there is no advice, and what to type instead."""
+    assert goal.target is not None
+    name, simulated = goal.target.measure, [each for each in outcomes if each.measures]
+    values = [(each.measures or {})[name] for each in simulated if name in (each.measures or {})]
+    if not values:
+        return f"no strategy could be simulated: {outcomes[0].why}", "`quorate check` with the recipe"
+    nearest = min(values, key=lambda value: abs(value - goal.target.level))  # type: ignore[union-attr]
+    return (
+        f"no strategy reaches {goal} in {goal.steps} steps; the nearest came to {nearest:.4g}",
+        "a target within reach",
+    )

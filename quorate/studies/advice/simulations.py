@@ -1,0 +1,186 @@
+"""Simulates strategies towards a goal, each no longer than it can still be among the best."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+from pathlib import Path
+
+from quorate.core.errors import RunError
+from quorate.runs.pipelines.planning import decided
+from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.advice.costs import Costs
+from quorate.studies.advice.goal import Goal
+from quorate.studies.advice.memory import require_memory
+from quorate.studies.advice.store import CurveStore
+from quorate.studies.advice.strategies import Strategy
+from quorate.studies.advice.trial import Curve, Point, simulate
+from quorate.training.divided_training import DividedTraining
+from quorate.training.training import Training
+
+Progress = Callable[[Mapping[str, float]], None]
+"""Receives the measures of the latest evaluation."""
+
+_EVALUATIONS = 60  # in the recipe's number of steps
+_RARER = 4  # times as many steps between evaluations that take virtual time
+_ATTEMPTS = 6  # to find the steps after which also the final model reaches the target
+
+
+class Trainings:
+    """The task, prepared for each number of workers once.
+
+    Args:
+        data: the folder of data sets.
+    """
+
+    def __init__(self, data: Path | None) -> None:
+        self._data, self._made = data, dict[tuple[int, int, bool], Training]()
+
+    def of(self, recipe: Recipe) -> Training:
+        """Return the training of a recipe."""
+        plan = recipe.plan(recipe.workers)
+        key = (recipe.seed, plan.trainers, plan.divided)
+        if key not in self._made:
+            training = recipe.training(recipe.workers, self._data, divided=True)
+            if not isinstance(training, Training):
+                raise RunError("strategies are for dense models")
+            self._made[key] = training
+        return self._made[key]
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A strategy that can be simulated.
+
+    Args:
+        recipe: evaluates as often as the search needs.
+        training: of the recipe.
+    """
+
+    strategy: Strategy
+    recipe: Recipe
+    training: Training
+
+    def lasting(self, steps: int) -> Recipe:
+        """Return the recipe with a number of steps."""
+        program = {**self.recipe.tables["program"], "steps": steps}
+        return replace(self.recipe, tables={**self.recipe.tables, "program": program})
+
+
+def candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate:
+    """Prepare a strategy.
+
+    Args:
+        steps: of the user's recipe.
+
+    Raises:
+        QuorateError: if it can't work, or takes more memory than there is.
+    """
+    assert strategy.recipe is not None
+    recipe, training = strategy.recipe, trainings.of(strategy.recipe)
+    every = max(1, steps // _EVALUATIONS) * (_RARER if isinstance(training, DividedTraining) else 1)
+    tau = recipe.tables.get("period", {}).get("tau", 1)
+    every = tau * max(1, round(every / tau))  # when workers have just synchronised
+    recipe = replace(recipe, record=recipe.record.model_copy(update={"evaluate": every}))
+    recipe, _ = decided(recipe, recipe.workers, training, simulated=True)
+    require_memory(recipe, training)
+    return Candidate(strategy, recipe, training)
+
+
+@dataclass(frozen=True)
+class Reached:
+    """A run that ends with the goal.
+
+    Args:
+        steps: that it takes.
+        costs: of the whole run.
+        measures: of its model.
+    """
+
+    steps: int
+    costs: Costs
+    measures: Mapping[str, float]
+
+
+@dataclass(frozen=True)
+class Stopped:
+    """A simulation that has not reached the goal.
+
+    Args:
+        last: its last evaluation.
+        complete: it has done all steps; otherwise it had cost too much.
+    """
+
+    last: Point
+    complete: bool
+
+
+@dataclass
+class Simulations:
+    """Simulates candidates, and keeps their curves.
+
+    Args:
+        goal: of the search.
+        least: the name of the cost that is to be least.
+        progress: is called with each evaluation.
+        steps: that were simulated, by all workers together.
+    """
+
+    store: CurveStore
+    goal: Goal
+    least: str
+    progress: Progress = lambda measures: None
+    steps: int = field(default=0)
+
+    def run(self, tried: Candidate, limit: float = inf) -> Reached | Stopped:
+        """Simulate a candidate until it reaches the goal, or costs more than a limit.
+
+        Raises:
+            QuorateError: if its program or the task fails.
+        """
+        if self.goal.target is None:
+            return self._whole(tried, self.goal.steps, limit)
+        curve = self._curve(tried.lasting(self.goal.steps), tried.training, limit, until_reached=True)
+        last = self._ending(curve, limit, until_reached=True) or curve.points[-1]
+        if not self.goal.reached(last.measures):
+            return Stopped(last, curve.complete)
+        for more in range(_ATTEMPTS):  # a single worker may be better than the final mean
+            found = self._whole(tried, last.step + more * tried.recipe.record.evaluate, limit)
+            if isinstance(found, Reached) or not found.complete:
+                return found
+        return found
+
+    def _whole(self, tried: Candidate, steps: int, limit: float) -> Reached | Stopped:
+        """Simulate a run of so many steps to its end."""
+        curve = self._curve(tried.lasting(steps), tried.training, limit, until_reached=False)
+        last = self._ending(curve, limit, until_reached=False)
+        if last is not None:
+            return Stopped(last, complete=False)
+        last = curve.points[-1]
+        if self.goal.target is None or self.goal.reached(last.measures):
+            return Reached(steps, last.costs, last.measures)
+        return Stopped(last, complete=True)
+
+    def _curve(self, recipe: Recipe, training: Training, limit: float, until_reached: bool) -> Curve:
+        """Return a stored curve that says enough, or simulate."""
+        known = self.store.get(recipe)
+        if known is not None and (known.complete or self._ending(known, limit, until_reached) is not None):
+            return known
+
+        def enough(point: Point) -> bool:
+            self.progress(point.measures)
+            return self._ends(point, limit, until_reached)
+
+        curve = simulate(recipe, training, enough)
+        self.steps += curve.points[-1].step * recipe.workers
+        self.store.add(recipe, curve)
+        return curve
+
+    def _ending(self, curve: Curve, limit: float, until_reached: bool) -> Point | None:
+        """Return the first point that decides; None if none does."""
+        return next((point for point in curve.points if self._ends(point, limit, until_reached)), None)
+
+    def _ends(self, point: Point, limit: float, until_reached: bool) -> bool:
+        cost = point.costs[self.least]
+        return (cost is not None and cost > limit) or (until_reached and self.goal.reached(point.measures))

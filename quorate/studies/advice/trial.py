@@ -1,0 +1,136 @@
+"""Simulates a recipe in memory, with the real training, until it has reached a target or costs too much.
+
+The result is a learning curve: measures and costs at each evaluation. It has the clock and the parameters of
+`quorate run`, and leaves no run folder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import torch
+
+from quorate.core import state_names
+from quorate.core.trees import Tree
+from quorate.engines.trace import Trace
+from quorate.runs.engines.simulator import play, restarts, schedule_of
+from quorate.runs.open_run import exchange_of
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.recorder import IntervalRecorder, is_due, parameters_of
+from quorate.runs.returned_model import model_at_step
+from quorate.studies.advice.costs import Costs, costs_at
+from quorate.training.divided_training import DividedTraining
+from quorate.training.training import Training
+
+
+@dataclass(frozen=True)
+class Point:
+    """An evaluation.
+
+    Args:
+        step: steps that the first worker has done.
+        costs: of the run until then.
+        measures: of the model that the run would return if it ended there.
+    """
+
+    step: int
+    costs: Costs
+    measures: Mapping[str, float]
+
+
+@dataclass(frozen=True)
+class Curve:
+    """The learning curve of a simulation.
+
+    Args:
+        complete: the program has ended by itself.
+    """
+
+    points: tuple[Point, ...]
+    complete: bool
+
+
+class _Ended(Exception):
+    """Ends a simulation: its curve says enough."""
+
+
+class _Observer(IntervalRecorder):
+    """Records a curve, without files.
+
+    Args:
+        enough: is called with each new point; returns whether the simulation can end.
+    """
+
+    def __init__(self, recipe: Recipe, training: Training, trace: Trace, enough: Callable[[Point], bool]) -> None:
+        super().__init__(recipe.record)
+        self._recipe, self._training, self._trace, self._enough = recipe, training, trace, enough
+        self.points: list[Point] = []
+        elastic = restarts(recipe, schedule_of(recipe, recipe.workers))
+        exchange = exchange_of(recipe, recipe.workers, training)
+        self._model = None if elastic else model_at_step(recipe.program, training, exchange)
+        self._committed: dict[int, dict[int, Tree]] = {}  # states of steps that not all ranks have done yet
+        self._costs: dict[int, Costs] = {}
+
+    def commit(
+        self,
+        rank: int,
+        step: int,
+        now: float,
+        loss: float,
+        shared: Tree,
+        own: Tree,
+        metrics: Mapping[str, float] | None = None,
+    ) -> None:
+        divided = isinstance(self._training, DividedTraining)
+        due = is_due(self._recipe.record.evaluate, step) or (divided and step == self._recipe.steps)
+        if not due or (rank != 0 and self._model is None):
+            return
+        if rank == 0:
+            self._costs[step] = costs_at(self._recipe.cluster, self._trace, now)
+        parameters = parameters_of(shared, own)
+        if self._model is not None:
+            states = self._committed.setdefault(step, {})
+            states[rank] = state_names.copied(own)
+            if len(states) < self._recipe.workers:
+                return
+            parameters = self._model(step, shared, self._committed.pop(step))
+        if parameters is None and not divided:
+            measures: Mapping[str, float] = {}
+        else:
+            measures = dict(metrics or {}) if parameters is None else self._training.measure(parameters)[0]
+        self.add(step, self._costs.pop(step), measures)
+
+    def add(self, step: int, costs: Costs, measures: Mapping[str, float]) -> None:
+        """Add a point.
+
+        Raises:
+            _Ended: if the curve is long enough.
+        """
+        self.points.append(Point(step, costs, measures))
+        if self._enough(self.points[-1]):
+            raise _Ended
+
+
+def simulate(recipe: Recipe, training: Training, enough: Callable[[Point], bool] = lambda point: False) -> Curve:
+    """Simulate a recipe until its program ends, or the curve is enough.
+
+    Args:
+        training: of the recipe.
+        enough: is called with each point, which are as many as [record] has evaluations.
+
+    Raises:
+        QuorateError: if the program or the task fails.
+    """
+    torch.set_num_threads(recipe.simulator.threads)
+    size, trace = recipe.workers, Trace(recipe.workers)
+    observer = _Observer(recipe, training, trace, enough)
+    try:
+        returned = play(recipe, size, training, recorder=observer, trace=trace)[0]
+        divided, last = isinstance(training, DividedTraining), observer.points[-1] if observer.points else None
+        measures = last.measures if divided and last is not None else training.measure(returned)[0]
+        costs = costs_at(recipe.cluster, trace, trace.seconds)
+        observer.add(recipe.steps or (last.step if last is not None else 0), costs, measures)
+    except _Ended:
+        return Curve(tuple(observer.points), complete=False)
+    return Curve(tuple(observer.points), complete=True)

@@ -1,0 +1,62 @@
+"""Comparisons of methods, and sweeps over values of settings, as the command line and Python start them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from quorate.core.errors import RecipeError
+from quorate.runs.recipe.given import Source
+from quorate.studies.experiments import tuning
+from quorate.studies.experiments.experiment import Experiment, Options, measured
+from quorate.studies.experiments.measure import Wanted
+from quorate.studies.experiments.variants import Grid, Variant, unique, variants
+
+
+def compare(
+    sources: Sequence[Source],
+    options: Options,
+    grid: Grid | None = None,
+    wanted: Wanted = None,
+    tuning_seeds: int = tuning.SEEDS,
+) -> Experiment:
+    """Compare recipes by several seeds.
+
+    Args:
+        grid: values of settings, among which each recipe gets its own.
+        wanted: the measure by which they are compared, and the settings chosen.
+        tuning_seeds: runs for each combination of values.
+
+    Raises:
+        QuorateError: if a recipe can't run.
+    """
+    methods = [Variant(name, source) for name, source in zip(_names(sources), sources, strict=True)]
+    if not grid:
+        return measured(methods, options, wanted)
+    chosen = tuning.tuned(methods, grid, options, wanted, tuning_seeds)
+    found = measured([each.variant for each in chosen], options, wanted)
+    rows = [replace(row, tuned=each.settings, notes=each.notes) for row, each in zip(found.rows, chosen, strict=True)]
+    return replace(found, rows=tuple(rows))
+
+
+def _names(sources: Sequence[Source]) -> list[str]:
+    """Return a name for each recipe, no two alike."""
+    names = [source.name for source in sources]
+    if len(set(names)) < len(names):
+        names = [f"{source.folder.name}/{source.name}" for source in sources]
+    return unique(names)
+
+
+def sweep(source: Source, grid: Grid, options: Options, wanted: Wanted = None) -> Experiment:
+    """Run a recipe with each combination of values.
+
+    Raises:
+        QuorateError: if a combination can't run.
+    """
+    if not grid:
+        raise RecipeError("a sweep needs values of at least one setting", "optimizer.lr=0.01,0.1")
+    found = measured(variants(Variant(source.name, source), grid), options, wanted)
+    best = found.ranking[0]
+    edges = tuple(tuning.at_edge(best.variant.settings, grid))
+    rows = [replace(row, notes=edges) if row is best else row for row in found.rows]
+    return replace(found, rows=tuple(rows))

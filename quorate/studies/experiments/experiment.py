@@ -1,0 +1,162 @@
+"""An experiment: variants of recipes, each run with the same seeds, and what can be said of their differences."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+from quorate.core.errors import RecipeError, RunError
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.run import configured
+from quorate.studies.experiments.measure import Measure, Wanted, largest
+from quorate.studies.experiments.statistics import Difference, Interval, differences, interval, resolution
+from quorate.studies.experiments.trials import Outcome, carry_out
+from quorate.studies.experiments.variants import Variant
+
+Progress = Callable[[int, int], None]
+"""Receives the number of finished runs, and of all."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """How the runs of an experiment are carried out.
+
+    Args:
+        seeds: their number.
+        first: of the seeds.
+        workers: in place of the recipes'.
+        cluster: a file of machines, in place of the recipes'.
+        data: the folder of data sets.
+        processes: that train at once; None: one for each core.
+    """
+
+    seeds: int = 5
+    first: int = 0
+    workers: int | None = None
+    cluster: Path | None = None
+    data: Path | None = None
+    processes: int | None = None
+    progress: Progress = lambda done, total: None
+
+    def __post_init__(self) -> None:
+        if self.seeds < 1:
+            raise RecipeError(f"an experiment needs at least one seed, got {self.seeds}", "--seeds 5")
+
+    def recipes(self, variant: Variant) -> list[Recipe]:
+        """Return the recipes of a variant's runs, one for each seed."""
+        chosen = configured(variant.recipe, self.first, self.workers, self.cluster)
+        return [replace(chosen, seed=self.first + number) for number in range(self.seeds)]
+
+
+@dataclass(frozen=True)
+class Row:
+    """A variant with its runs.
+
+    Args:
+        outcomes: by seed.
+        tuned: settings that were chosen for it, by their keys.
+        notes: what a reader of its results must know.
+    """
+
+    variant: Variant
+    outcomes: Mapping[int, Outcome]
+    tuned: Mapping[str, Any] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The name of the variant."""
+        return self.variant.name
+
+    @property
+    def failures(self) -> list[str]:
+        """Why runs have failed."""
+        return [each.failed for each in self.outcomes.values() if each.failed]
+
+    def values(self, measure: Measure) -> dict[int, float]:
+        """Return the values by seed; {} if a run has none, because a mean of the others would be too good."""
+        found = {seed: measure.value(each) for seed, each in self.outcomes.items()}
+        return {} if None in found.values() else {seed: value for seed, value in found.items() if value is not None}
+
+    def cost(self, name: str) -> float | None:
+        """Return the mean of a cost that every run has at its end."""
+        found = [each.result[name] for each in self.outcomes.values() if not each.failed]
+        return fmean(found) if found else None
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """The result of an experiment."""
+
+    rows: tuple[Row, ...]
+    measure: Measure
+
+    @cached_property
+    def values(self) -> dict[str, dict[int, float]]:
+        """The values of all variants whose runs all have one, by name and seed."""
+        found = {row.name: row.values(self.measure) for row in self.rows}
+        return {name: values for name, values in found.items() if values}
+
+    @cached_property
+    def intervals(self) -> dict[str, Interval]:
+        """Where the mean over all seeds lies, by name."""
+        step, most = resolution(each.values() for each in self.values.values()), largest(self.measure.name)
+        found = {name: interval([*values.values()], step) for name, values in self.values.items()}
+        return {name: each.within(most) for name, each in found.items()}
+
+    @cached_property
+    def deviations(self) -> dict[str, float]:
+        """The standard deviation over the seeds, by name; 0 of a single one."""
+        return {name: stdev(each.values()) if len(each) > 1 else 0.0 for name, each in self.values.items()}
+
+    @cached_property
+    def differences(self) -> list[Difference]:
+        """Those of all pairs, the clearest first."""
+        return differences(self.values)
+
+    @property
+    def ranking(self) -> list[Row]:
+        """The rows, the best mean first; those without a mean come last."""
+        known = [row for row in self.rows if row.name in self.intervals]
+        known.sort(key=lambda row: self.intervals[row.name].mean, reverse=self.measure.rises)
+        return [*known, *(row for row in self.rows if row.name not in self.intervals)]
+
+    def against(self, one: str, other: str) -> Difference | None:
+        """Return the difference of two variants, `one` less `other`; None if it is not known."""
+        for each in self.differences:
+            if (each.one, each.other) == (one, other):
+                return each
+            if (each.one, each.other) == (other, one):
+                low, high = -each.interval.high, -each.interval.low
+                return replace(each, one=one, other=other, interval=Interval(-each.interval.mean, low, high))
+        return None
+
+
+def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int, Outcome]]:
+    """Run variants, and return their outcomes by seed.
+
+    Raises:
+        QuorateError: if a variant can't run, or all runs failed.
+    """
+    recipes = [options.recipes(variant) for variant in variants]
+    flat = [recipe for each in recipes for recipe in each]
+    found = carry_out(flat, options.data, options.processes, lambda done: options.progress(done, len(flat)))
+    if found and all(each.failed for each in found):
+        raise RunError(f"all runs failed, the first with: {found[0].failed}")
+    left = iter(found)
+    return [{recipe.seed: next(left) for recipe in each} for each in recipes]
+
+
+def measured(variants: Sequence[Variant], options: Options, wanted: Wanted = None) -> Experiment:
+    """Run variants, and return the experiment.
+
+    Args:
+        wanted: the measure by which they are compared.
+    """
+    found = outcomes_of(variants, options)
+    rows = tuple(Row(variant, outcomes) for variant, outcomes in zip(variants, found, strict=True))
+    return Experiment(rows, Measure.of(wanted, [each for outcomes in found for each in outcomes.values()]))

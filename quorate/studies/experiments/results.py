@@ -1,0 +1,43 @@
+"""An experiment as Python programs and notebooks get it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from quorate.studies.experiments import page, tables
+from quorate.studies.experiments.experiment import Experiment
+
+if TYPE_CHECKING:
+    import polars
+
+
+@dataclass(frozen=True, repr=False)
+class Results(Experiment):
+    """The result of an experiment: printed, or at the end of a notebook's cell, it is a table.
+
+    Args:
+        report: the page with its charts.
+    """
+
+    report: Path
+
+    @classmethod
+    def of(cls, found: Experiment, title: str, to: Path) -> Results:
+        """Write the page of an experiment, and return its results."""
+        return cls(found.rows, found.measure, page.write(found, title, to))
+
+    def frame(self) -> polars.DataFrame:
+        """Return a data frame with a row for each run; `to_pandas()` converts it."""
+        return tables.frame(self)
+
+    def write(self, to: Path | str) -> Path:
+        """Write a table: .tex or .md with means and standard deviations, or .csv with a row for each run."""
+        return tables.write(self, Path(to))
+
+    def __repr__(self) -> str:
+        return tables.text(self)
+
+    def _repr_html_(self) -> str:
+        return page.sketch(self)

@@ -1,0 +1,154 @@
+"""Trials: simulated runs of an experiment, each with its own folder, in which it is found again.
+
+Their folders are below `runs/trials`, by a hash of all that decides a result. So a command that was interrupted goes
+on, and a larger experiment begins with the runs of a smaller one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from quorate.core import processors
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.files import to_json
+from quorate.core.jsonl import read_lines
+from quorate.core.version import VERSION
+from quorate.runs import run, run_folder
+from quorate.runs.recipe import given
+from quorate.runs.recipe.builders import load_task
+from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.studies.experiments import workers
+
+TRIALS = Path("runs") / "trials"
+_FORMAT = 1
+_DIGITS = 16
+_WHY = "the run is one of an experiment"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What became of a trial.
+
+    Args:
+        folder: of the run.
+        result: as `quorate run --json` prints it; {} if it failed.
+        failed: why, or "".
+    """
+
+    folder: Path
+    result: Mapping[str, Any]
+    failed: str = ""
+
+    @property
+    def measures(self) -> dict[str, float]:
+        """All measures at the end, by name: on the test data, `loss` is among them."""
+        found = {**self.result.get("metrics", {}), **{name: self.result.get(name) for name in ("accuracy", "loss")}}
+        return {name: float(value) for name, value in found.items() if isinstance(value, int | float)}
+
+    @cached_property
+    def curve(self) -> list[dict[str, Any]]:
+        """The lines of `metrics.jsonl`."""
+        return read_lines(self.folder / "metrics.jsonl")
+
+
+def carry_out(
+    recipes: Sequence[Recipe],
+    data: Path | None = None,
+    processes: int | None = None,
+    progress: Callable[[int], None] = lambda done: None,
+) -> list[Outcome]:
+    """Simulate recipes, except for those that were simulated before, and return what became of each.
+
+    Args:
+        processes: that train at once; None: one for each core.
+        progress: receives the number of finished ones.
+
+    Raises:
+        QuorateError: if the data of a task can't be read.
+    """
+    digests = dict[str, Any]()
+    texts = [recipe.to_toml() for recipe in recipes]
+    folders = [
+        TRIALS / f"{recipe.name}-{_key(recipe, text, data, digests)}"
+        for recipe, text in zip(recipes, texts, strict=True)
+    ]
+    waiting = {
+        folder: (str(folder), text, recipe.name, str(recipe.folder), data)
+        for folder, text, recipe in zip(folders, texts, recipes, strict=True)
+        if not _is_done(folder)
+    }
+    failed, done = dict[Path, str](), len(set(folders)) - len(waiting)
+    progress(done)
+    jobs = list(waiting.values())
+    count = min(processes or processors.available(), len(jobs))
+    alone = count <= 1 or any(given.__name__ in text for _, text, *_ in jobs)  # others don't know objects from here
+    found = enumerate(map(_simulated, jobs)) if alone else workers.results(_simulated, jobs, count)
+    for number, why in found:
+        failed[Path(jobs[number][0])] = why
+        done += 1
+        progress(done)
+    return [_outcome(folder, failed.get(folder, "")) for folder in folders]
+
+
+def _key(recipe: Recipe, whole: str, data: Path | None, digests: dict[str, Any]) -> str:
+    """Return a hash of all that decides a run's result.
+
+    Args:
+        whole: the recipe as text.
+        digests: of the data and code of tasks that were loaded before.
+    """
+    from quorate.runs.federation.agreement import fingerprints
+
+    text = json.dumps([recipe.tables["task"], str(recipe.folder), recipe.tables["program"]["name"]], default=str)
+    if text not in digests:
+        task = load_task(recipe.tables["task"], recipe.tables["program"], recipe.folder, data)
+        parts: list[Any] = [getattr(task, name, None) for name in ("train", "test")]
+        for part in parts:
+            if hasattr(part, "require_all"):
+                part.require_all()
+        own = {name: value for name, value in fingerprints(recipe).items() if name.startswith("file")}
+        digests[text] = [*(part.digest() if hasattr(part, "digest") else None for part in parts), own]
+    known = [_FORMAT, VERSION, torch.__version__, digests[text], whole]
+    return hashlib.sha256(to_json(known).encode()).hexdigest()[:_DIGITS]
+
+
+def _is_done(folder: Path) -> bool:
+    return (folder / "run.json").is_file() and run_folder.is_over(folder)
+
+
+def _simulated(job: tuple[str, str, str, str, Path | None]) -> str:
+    """Simulate a recipe, or go on from its last checkpoint; return why it failed, or ""."""
+    where, text, name, folder, data = job
+    path = Path(where)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", QuorateWarning)  # the first process has shown them
+        try:
+            if (path / "run.json").is_file():
+                run.resume(path, data)
+            else:
+                shutil.rmtree(path, ignore_errors=True)  # of a process that was killed as it began
+                recipe = parse(text, name, Path(folder))
+                run.simulate(recipe, recipe.workers, path, data, more={run_folder.WITHOUT_REPORT: _WHY})
+        except QuorateError as error:
+            return error.problem
+    shutil.rmtree(path / "checkpoints", ignore_errors=True)
+    return ""
+
+
+def _outcome(folder: Path, failed: str) -> Outcome:
+    if failed:
+        return Outcome(folder, {}, failed)
+    result = run_folder.read(folder)["result"]
+    if result is None:
+        raise RunError(f"`{folder}` holds no result", f"rm -r {folder}")
+    return Outcome(folder, result)

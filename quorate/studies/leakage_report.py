@@ -1,0 +1,100 @@
+"""What compared runs reveal about their training data: the best attacks of their privacy audits, side by side."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from rich.table import Table
+
+from quorate.core import units
+from quorate.runs.report.run_record import RunRecord, names
+from quorate.runs.report.table import Cell, drawn
+
+Finding = Mapping[str, Any]
+"""Of an audit; see `quorate.studies.privacy_audit.records`."""
+
+
+@dataclass(frozen=True)
+class Leakage:
+    """The attacks on a run that are furthest above guessing, whoever can carry them out.
+
+    Args:
+        samples: the finding about recovered samples; None if no attack fits.
+        membership: that about who is in the training data.
+        refused: why the run could not be audited; "" if it was.
+    """
+
+    samples: Finding | None = None
+    membership: Finding | None = None
+    refused: str = ""
+
+    @classmethod
+    def of(cls, findings: Sequence[Finding]) -> Leakage:
+        """Choose among the findings of an audit."""
+        best = partial(max, key=lambda each: (each["leaks"], each["value"] - each["chance"]), default=None)
+        samples = [each for each in findings if each["measure"].endswith(("dB", "%"))]
+        inputs = [each for each in samples if not each["target"].startswith("labels")]
+        return cls(best(inputs or samples), best([each for each in findings if each["measure"] == "AUC"]))
+
+    def tables(self, records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[tuple[Any, ...]]:
+        """Return the table on all runs; see `quorate.runs.report.trade_offs.Finding`."""
+        reading = " ".join([READING, *(f"{note}." for note in notes(records, found))])
+        return [("Leakage", TITLES, cells(records, found), reading, "leak")]
+
+    def axes(self, found: Sequence[Leakage]) -> Iterator[tuple[str, list[float | None]]]:
+        """Yield what the attacks reach, if they have one measure."""
+        for what in ("samples", "membership"):
+            findings = [getattr(each, what) for each in found]
+            measures = {finding["measure"] for finding in findings if finding is not None}
+            if len(measures) == 1:  # else they can't share an axis
+                title = f"{'recovered samples' if what == 'samples' else what}, {measures.pop()}"
+                yield title, [None if finding is None else finding["value"] for finding in findings]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the findings without recovered samples."""
+        found: dict[str, Any] = {"refused": self.refused or None}
+        for name, finding in (("samples", self.samples), ("membership", self.membership)):
+            found[name] = None if finding is None else {k: v for k, v in finding.items() if k != "samples"}
+        return found
+
+
+TITLES = ("run", "recovered", "guessing", "by", "membership", "guessing")
+CAPTION = "* better than guessing, beyond what chance explains, or exact; stronger attacks may exist"
+READING = (
+    "The best attacks on each run, whoever can carry them out. Recovered: how near a sample comes to the true one; from"
+    " 30 dB on, an image looks like it. Membership: the AUC of telling training samples from others. Guessing: what the"
+    " same party reaches without having seen anything of the run. Red: better than that, beyond what chance explains,"
+    " or a sample was recovered exactly. Stronger attacks may exist."
+)
+
+
+def cells(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[list[Cell]]:
+    """Return a row per run, an entry per title in `TITLES`; those that leak are marked."""
+    return [
+        [Cell(name), *_entries(each.samples), *_entries(each.membership)[:2]]
+        for name, each in zip(names(records), found, strict=True)
+    ]
+
+
+def _entries(finding: Finding | None) -> list[Cell]:
+    if finding is None:
+        return [Cell(units.NOTHING)] * 3
+    unit = finding["measure"].partition(", ")[2]
+    value, chance = (f"{finding[name]:.3g} {unit}".rstrip() for name in ("value", "chance"))
+    return [Cell(value, bool(finding["leaks"])), Cell(chance), Cell(finding["party"])]
+
+
+def notes(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[str]:
+    """Return why runs could not be audited."""
+    refused = zip(names(records), found, strict=True)
+    return [f"{name} was not audited: {each.refused}" for name, each in refused if each.refused]
+
+
+def table(records: Sequence[RunRecord], found: Sequence[Leakage]) -> Table:
+    """Return the table for the terminal."""
+    shown = drawn(TITLES, cells(records, found), "bold red")
+    shown.caption = CAPTION
+    return shown

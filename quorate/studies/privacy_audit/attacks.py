@@ -1,0 +1,183 @@
+"""Which attacks are run on which party's view, each within a budget of time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from quorate.core.prng import Rand
+from quorate.privacy.leakage import Finding, View, membership, reconstruction
+from quorate.privacy.leakage.attributes import attribute_inference
+from quorate.privacy.leakage.federated_membership import attacks_on_updates
+from quorate.studies.privacy_audit.cost import PER_SECOND, operations
+from quorate.studies.privacy_audit.parties import RunViews
+from quorate.tasks import Data
+
+Attack = Callable[[RunViews, Callable[[float], None]], Sequence[Finding]]
+"""Attacks one party's view; the second argument receives the share that is done."""
+
+SECONDS = 30.0
+"""For each part; at least one update is always attacked."""
+_ROUNDS = 6  # of which updates are attacked
+_STEPS, _FEWEST_STEPS = 300, 20  # of an iterative attack
+_BATCH = 64  # samples that it searches for at once, at most
+_SAMPLES, _FEWEST_SAMPLES = 5_000, 250  # members, and others, that are told apart
+_FEWEST = 2  # expected false positives at a false-positive rate
+_MODELS = 600  # of single clients, whose losses are compared
+_SHADOWS, _LEAST = 64, 8  # shadow models
+_OPERATIONS = 3e10  # floating-point operations that shadow models may take
+
+
+def on_updates(played: RunViews, views: Sequence[View], progress: Callable[[float], None]) -> list[Finding]:
+    """Run reconstruction attacks on single updates, and on means, of some rounds.
+
+    Args:
+        views: of one party, by round.
+    """
+    targets, found, until = list(_targets(views)), list[Finding](), time.monotonic() + SECONDS
+    if not targets:
+        return found
+    each = 3 * _BATCH * operations(played.training)  # of a step, which differentiates gradients
+    steps = min(_STEPS, max(_FEWEST_STEPS, int(SECONDS * PER_SECOND / each)))
+    for number, (who, view) in enumerate(targets):
+        if found and time.monotonic() > until:
+            break
+        rand = played.training.rand.fold("audit", view.party)
+        shown = reconstruction.attacks(view, played.knowledge, _truth(played, view), rand, steps)
+        found += [replace(each, target=each.target.replace("a client", who)) for each in shown]
+        progress((number + 1) / len(targets))
+    return found
+
+
+def _targets(views: Sequence[View]) -> Iterator[tuple[str, View]]:
+    """Yield views of a single update, and whose it is: in some rounds, the smallest client and one of median size."""
+    if len(views) == 1:
+        (view,) = views
+        for name in list(view.updates)[:_ROUNDS]:
+            yield "a client", replace(view, updates={name: view.updates[name]})
+        return
+    for view in (views[place] for place in _spread(len(views), _ROUNDS)):
+        names = sorted(view.updates, key=lambda name: view.numbers.get(name, {}).get("samples", 0.0))
+        chosen = {"the smallest client": names[0], "a client": names[len(names) // 2]}
+        for who, name in list(chosen.items())[len(names) == 1 :]:
+            yield who, replace(view, updates={name: view.updates[name]})
+
+
+def _truth(played: RunViews, view: View) -> dict[str, Data]:
+    """Return the samples that each update of a view was computed on, or many of them."""
+    data, rand = played.training.task.train, played.training.rand.fold("audit", "truth")
+    return {name: _some(data, played.samples[view.round, name], rand) for name in view.updates}
+
+
+def on_clients(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+    """Run membership inference on the updates of single clients over the rounds, if the server reads them."""
+    names = [name for view in played.server for name in view.updates if name.startswith("client ")]
+    data, rand = played.training.task.train, played.training.rand.fold("audit", "clients")
+    if not names or not len(played.training.task.test):
+        return []
+    rounds, cohort = len(played.server), len(names) / len(played.server)
+    views = [played.server[place] for place in _spread(rounds, int(_MODELS / cohort))]
+    most = _affordable_samples(played, len(views) * (cohort + 1))
+    others = _test_samples(played, rand, most)
+    shards = {name: each for (_, name), each in sorted(played.samples.items()) if name in names}
+    share, members = min(1.0, most / sum(map(len, shards.values()))), dict[str, Data]()
+    for name, shard in shards.items():
+        members[name] = _some(data, shard, rand.fold(name), max(1, round(share * len(shard))))
+    return _measurable(attacks_on_updates(views, played.knowledge, members, others, rand), others)
+
+
+def on_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+    """Run membership inference on the final model, which every participant has.
+
+    Members are training samples, others are test samples. Shadow models take as many passes over their samples as the
+    run over its own, if that is affordable.
+    """
+    rand = played.training.rand.fold("audit", "model")
+    if not len(played.training.task.test):
+        return []
+    members, others = training_and_other_samples(played, rand)
+    knowledge = played.knowledge
+    each = 6 * knowledge.layout.numel * (len(members) + len(others)) / 2  # operations of a pass
+    epochs = min(max(1, round(played.passes)), max(1, int(_OPERATIONS / (_LEAST * each))))
+    shadows = min(_SHADOWS, int(_OPERATIONS / (epochs * each)) // 2 * 2)
+    shadows = shadows if shadows >= _LEAST else 0
+    knowledge, start = replace(knowledge, epochs=epochs), played.training.initial()
+    found = membership.attacks(
+        played.parameters, knowledge, members, others, rand, shadows, party=played.model_reader, start=start
+    )
+    return _measurable(found, others)
+
+
+def training_and_other_samples(played: RunViews, rand: Rand) -> tuple[Data, Data]:
+    """Return training samples, and as many test samples at most."""
+    used, most = torch.cat(list(played.training.shards)).unique(), _affordable_samples(played, 1)
+    return _some(played.training.task.train, used, rand, most), _test_samples(played, rand, most)
+
+
+def on_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+    """Guess the sensitive attributes of people whose other data are known, by the final model."""
+    rand, found = played.training.rand.fold("audit", "attributes"), list[Finding]()
+    attributes = played.training.task.attributes
+    if not attributes or len(played.training.task.test) < _FEWEST:
+        return []
+    members, test = training_and_other_samples(played, rand)
+    half = len(test) // 2
+    others, public = Data(test.x[:half], test.y[:half]), Data(test.x[half:], test.y[half:])
+    for number, (name, columns) in enumerate(attributes.items()):
+        found += attribute_inference(
+            played.parameters,
+            played.knowledge,
+            members,
+            others,
+            columns,
+            rand,
+            name=f"`{name}`",
+            party=played.model_reader,
+            public=public,
+        )
+        progress((number + 1) / len(attributes))
+    return found
+
+
+def _measurable(findings: Sequence[Finding], others: Data) -> list[Finding]:
+    """Return the findings without those at false-positive rates that so few samples can't show."""
+    return [each for each in findings if each.chance >= _FEWEST / len(others)]
+
+
+def _spread(count: int, most: int) -> list[int]:
+    """Return at most so many places of a list, but two, evenly spread, with the first and the last."""
+    chosen = min(count, max(2, most))
+    return [place * (count - 1) // max(1, chosen - 1) for place in range(chosen)]
+
+
+def _affordable_samples(played: RunViews, models: float) -> int:
+    """Return of how many members, and as many others, so many models can compute the losses in time."""
+    each = 2 * models * operations(played.training) / 3  # without the backward pass
+    return min(_SAMPLES, max(_FEWEST_SAMPLES, int(SECONDS / 4 * PER_SECOND / each)))
+
+
+def _test_samples(played: RunViews, rand: Rand, most: int) -> Data:
+    test = played.training.task.test
+    return _some(test, torch.arange(len(test)), rand.fold("others"), most)
+
+
+def _some(data: Data, indices: Tensor, rand: Rand, most: int = _SAMPLES) -> Data:
+    """Return at most so many of the samples at these positions, drawn at random."""
+    chosen = indices[torch.randperm(len(indices), generator=rand.generator())[:most]]
+    return Data(data.x[chosen], data.y[chosen])
+
+
+PARTS: Mapping[str, Attack] = {
+    "server": lambda played, progress: on_updates(played, played.server, progress),
+    "clients": on_clients,
+    "network": lambda played, progress: on_updates(played, played.network, progress),
+    "participants": lambda played, progress: on_updates(played, played.peer, progress),
+    "model": on_model,
+}
+"""By name, in the order of the report."""
+OF_TABLES: Mapping[str, Attack] = {"attributes": on_attributes}
+"""For tasks that name sensitive attributes."""

@@ -1,0 +1,146 @@
+"""The audit of a recipe or a finished run, changes against its leaks, and perhaps the audit of the changed recipe."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.files import typed
+from quorate.runs import run_folder
+from quorate.runs.recipe.readers import readers
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.run import load_recipe
+from quorate.studies.privacy_audit.audit import Audit, audit
+from quorate.studies.privacy_audit.changes import advise, to_toml, with_changes
+from quorate.studies.privacy_audit.split_views import HOLDER
+
+if TYPE_CHECKING:
+    from quorate.studies.privacy_audit.report import Column
+    from quorate.training.training import Training
+
+_UNENCRYPTED = "the workers' connections are not encrypted, so whoever reads the traffic sees each update; use a VPN"
+
+
+@dataclass(frozen=True)
+class Subject:
+    """What is audited.
+
+    Args:
+        recipe: to play.
+        data: the folder of data sets.
+        run: the folder of a finished run, whose model is attacked; None: that of the played rounds.
+    """
+
+    recipe: Recipe
+    data: Path | None = None
+    run: Path | None = None
+
+    def parameters(self, training: Training) -> Tensor | None:
+        """Return the parameters (d,) of the finished run, if there is one."""
+        if self.run is None:
+            return None
+        from quorate.runs import final_model
+
+        return final_model.flat_parameters(self.run / "parameters.safetensors", training)
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The result, for the terminal, the page and `--json`.
+
+    Args:
+        audits: of the recipe, and perhaps of the changed one.
+        advice: what to change, as TOML; "" for nothing.
+        notes: what is to be known besides.
+    """
+
+    audits: Sequence[Audit]
+    advice: str
+    notes: Sequence[str]
+
+    @property
+    def columns(self) -> list[Column]:
+        """The audits as columns of a table."""
+        from quorate.studies.privacy_audit.report import Column
+
+        titles = ("this recipe", "changed recipe")
+        return [
+            Column(title, each.findings, each.facts, each.recipe.to_toml(), each.bounds)
+            for title, each in zip(titles, self.audits, strict=False)
+        ]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the result without pictures."""
+        found = [
+            {
+                **{name: value for name, value in each.facts.items() if name not in ("sizes", "split")},
+                "findings": [{k: v for k, v in finding.items() if k != "samples"} for finding in each.findings],
+                "bounds": list(each.bounds),
+            }
+            for each in self.audits
+        ]
+        return {**found[0], "advice": self.advice, "notes": list(self.notes)} | (
+            {"changed": found[1]} if len(found) > 1 else {}
+        )
+
+
+def subject_of(path: Path, seed: int | None, data: Path | None) -> Subject:
+    """Return what a path names: a recipe, or the folder of a finished run.
+
+    Raises:
+        QuorateError: if it is neither, or the run has not finished.
+    """
+    if not path.is_dir():
+        return Subject(load_recipe(path, seed, None), data)
+    facts = run_folder.read(path)
+    if seed is not None:
+        raise RunError(f"`{path}` is a finished run, whose seed is {facts.get('seed')}", "leave out --seed")
+    if facts["status"] != "finished":
+        raise RunError(
+            f"`{path}` has not finished, so it has no model yet", f"quorate audit {typed(path / 'recipe.toml')}"
+        )
+    recipe = replace(run_folder.recipe_of(path), workers=int(facts["workers"]))
+    return Subject(recipe, data or (Path(facts["data"]) if facts["data"] else None), path)
+
+
+def run(subject: Subject, folder: Path, compare: bool, progress: Callable[[float], None]) -> Comparison:
+    """Audit a recipe, or continue its audit.
+
+    Args:
+        folder: for finished parts.
+        compare: audit the changed recipe, too.
+        progress: receives the share that is done.
+
+    Raises:
+        QuorateError: if the recipe can't be run or audited.
+    """
+    recipe, width = subject.recipe, 0.5 if compare else 1.0
+    first = audit(recipe, folder, subject.data, lambda share: progress(width * share), subject.parameters)
+    changes, refused = advise(recipe, first.facts["sizes"], first.facts["norm"], first.leaks, first.facts.get("split"))
+    audits = [first]
+    if compare and changes:
+        changed = with_changes(recipe, changes)
+        audits.append(audit(changed, folder, subject.data, lambda share: progress(width + width * share)))
+    notes = [f"not possible here: {what}: {why}" for what, why in refused.items()]
+    parties = readers(recipe, recipe.workers)
+    notes.append(f"network: {parties['network']}" if "network" in parties else _UNENCRYPTED)
+    if HOLDER in first.leaks:
+        notes.append(f"{HOLDER} holds the clients' layers and reads their gradients: let it be a party that all trust")
+    notes += _on_malicious_server(first)
+    return Comparison(audits, to_toml(changes), notes)
+
+
+def _on_malicious_server(found: Audit) -> Iterator[str]:
+    """Yield whether NoPeek's loss has stopped a malicious server."""
+    weights = found.recipe.distance_correlation.weights
+    for each in found.findings:
+        if weights and each["party"] == "malicious server":
+            measure, _, unit = each["measure"].partition(", ")
+            result = f"{measure} {each['value']:.0f} {unit}, by guessing {each['chance']:.0f} {unit}"
+            verdict = "does not stop" if each["leaks"] else "has stopped"
+            yield f"NoPeek's loss {verdict} a malicious server, which sends other derivatives: {result}"

@@ -1,0 +1,299 @@
+"""What each party of a run sees: the recipe is played in the simulator, and its messages are read as they arrive.
+
+The server's view is what it decodes: each client's update, or with secure aggregation their mean. Another client sees
+the global model in each round. Noise that the server adds is therefore in the second view, and not in the first.
+"""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import RecipeError
+from quorate.core.messages import Message
+from quorate.core.prng import StepContext
+from quorate.core.trees import Tree, leaf
+from quorate.engines import NullRecorder
+from quorate.engines.local_training.trainer import CohortTrainer
+from quorate.engines.simulator.event_loop import collecting_less_garbage
+from quorate.exchange.exchange import Exchange
+from quorate.federated import Reply
+from quorate.federated.algorithms import Algorithm
+from quorate.federated.client import Client, client_of, uplink_context
+from quorate.federated.lazy_updates import materialized
+from quorate.federated.private_updates import privacy_of
+from quorate.privacy.leakage import Knowledge, View
+from quorate.runs import run_folder
+from quorate.runs.federation.simulation import exchange_of, simulator_of
+from quorate.runs.open_run import program_of
+from quorate.runs.privacy_ledger import epsilons, with_budget
+from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.privacy_audit.cost import affordable
+from quorate.studies.privacy_audit.parties import SECONDS, Progress, learning_rate
+from quorate.studies.privacy_audit.parties import RunViews as RunViews
+from quorate.studies.privacy_audit.split_views import SplitRun
+from quorate.studies.privacy_audit.worker_views import PROGRAMS, replicated
+from quorate.training.training import Training
+
+UPDATE, PEER, SPLIT = "update", "another client", "split_learning"
+_MEMORY = 1 << 28  # bytes, for the views of all rounds
+
+
+@dataclass(frozen=True)
+class _ObservedExchange(Exchange):
+    """An exchange that reports what its owner sends, or decodes.
+
+    Args:
+        on_decode: receives each decoded update.
+    """
+
+    on_decode: Callable[[Tensor, StepContext], None] | None = field(default=None, repr=False, compare=False)
+
+    def decode(self, message: Message, like: Tensor, at: StepContext) -> Tensor:
+        found = super().decode(message, like, at)
+        if self.on_decode is not None:
+            self.on_decode(found, at)
+        return found
+
+
+class _Rounds(NullRecorder):
+    """Keeps the global model of each round, and what the server has decoded."""
+
+    def __init__(self, training: Training, algorithm: Algorithm, size: int, progress: Progress, rounds: int) -> None:
+        self.models = [training.initial().clone()]
+        self.decoded: dict[tuple[int, int], Tensor] = {}
+        self.replies: dict[int, list[Reply]] = {}
+        """By the round that they were aggregated in, which a late one was not sent in."""
+        self._stream = uplink_context(training, size, UPDATE, 0, 0).rand
+        self._progress, self._rounds = progress, rounds
+        places = torch.arange(training.layout.numel, dtype=torch.float64)
+        self._places = algorithm.says(places, training.layout).get(UPDATE, places[:0]).long()
+        """Of an update's entries in the parameters: personal layers stay with the client."""
+
+    def on_decode(self, update: Tensor, at: StepContext) -> None:
+        """Keep an update that the server can read; with secure aggregation, a mean."""
+        if at.rand == self._stream and update.shape == self._places.shape:
+            whole = torch.zeros_like(self.models[0])
+            whole[self._places] = materialized(update)
+            self.decoded[at.step, at.rank] = whole
+
+    def on_accept(self, reply: Reply) -> None:
+        """Keep who has taken part."""
+        self.replies.setdefault(len(self.models) - 1, []).append(reply)
+
+    def commit(
+        self,
+        rank: int,
+        step: int,
+        now: float,
+        loss: float,
+        shared: Tree,
+        own: Tree,
+        metrics: Mapping[str, float] | None = None,
+    ) -> None:
+        self.models.append(leaf(shared, "parameters").clone())
+        self._progress(step, self._rounds)
+
+
+def load(recipe: Recipe, data: Path | None) -> Training:
+    """Load the task and its data.
+
+    Args:
+        data: the folder of data sets.
+
+    Raises:
+        RecipeError: if such a run can't be audited.
+    """
+    name = recipe.tables["program"]["name"]
+    if name not in (*PROGRAMS, SPLIT) and not recipe.plan(recipe.workers).federated:
+        others = ", ".join(f"`{each}`" for each in (*sorted(PROGRAMS), SPLIT))
+        raise RecipeError(
+            f"`{name}` can't be audited: audits can't read updates out of its messages",
+            f"audits take federations, and the programs {others}",
+        )
+    training = recipe.training(recipe.workers, data)
+    if not isinstance(training, Training):
+        raise RecipeError(
+            "audits are for models that are replicated on all workers, not for embedding tables",
+            "a task with a module, such as `movielens`",
+        )
+    if not training.task.train.in_memory:
+        raise RecipeError("audits compare with the true samples, and need them in memory", "a task with tensors")
+    x = training.task.train.x
+    if name == SPLIT and not len(training.task.test):
+        raise RecipeError("in an audit of split learning, the server has test data as public samples; there are none")
+    if name == SPLIT and not (isinstance(x, Tensor) and x.is_floating_point()):
+        raise RecipeError(
+            "audits of split learning invert activations, for which inputs must be a tensor of floating-point numbers",
+            "a task with images or tables, such as `digits`",
+        )
+    return training
+
+
+def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+    """Play a recipe, and return what each party sees.
+
+    Args:
+        training: see `load`.
+
+    Raises:
+        QuorateError: if the recipe can't be run, or its updates can't be attacked.
+    """
+    recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"ledger": None, "max_epsilon": None}))
+    recipe = recipe.with_steps(training)
+    if recipe.plan(recipe.workers).federated:
+        return _federation(recipe, recipe.workers, training, progress)
+    played = _split if recipe.tables["program"]["name"] == SPLIT else replicated
+    return played(recipe, training, progress)
+
+
+def _federation(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:
+    program = recipe.program
+    chosen, all_rounds = program.keywords, int(program.keywords["rounds"])
+    cohort = chosen.get("cohort", chosen.get("buffer", 10))
+    count = min(all_rounds, _fitting(training, cohort), _affordable(training, cohort, chosen))
+    length, exchange = {"rounds": count}, exchange_of(recipe, size, training)
+    clients = client_of(partial(program, **length), training, exchange, size)
+    seen = _Rounds(training, clients.algorithm, size, progress, count)
+    trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
+    with _ledger(exchange, recipe) as exchange:
+        observed = _observed(exchange, on_decode=seen.on_decode)
+        simulator = simulator_of(recipe, clients, recorder=seen, train=trainer, on_accept=seen.on_accept)
+        with closing(trainer), collecting_less_garbage(10_000):
+            parameters = simulator.run(program_of(recipe, size, training, observed, length))
+        spent = epsilons(exchange)
+    return RunViews(
+        Knowledge(training.task, training.layout, learning_rate(chosen["optimizer"]), *_batches(clients)),
+        training,
+        _server_views(seen, exchange),
+        _peer_views(seen),
+        [],
+        _samples(seen, clients, training),
+        parameters,
+        count,
+        all_rounds,
+        clients.settings.epochs * sum(map(len, seen.replies.values())) / size,
+        spent,
+        model_reader=PEER,
+    )
+
+
+def _observed(exchange: Exchange, **hooks: Any) -> _ObservedExchange:
+    """Return an exchange with hooks on its messages."""
+    given = {name: getattr(exchange, name) for name in Exchange.__dataclass_fields__}
+    return _ObservedExchange(**{**given, **hooks})
+
+
+def _fitting(training: Training, cohort: int) -> int:
+    """Return the number of rounds of which all updates fit into memory, at least two."""
+    each = training.layout.numel * training.initial().element_size() * (cohort + 1)
+    return max(2, _MEMORY // each)
+
+
+def _affordable(training: Training, cohort: int, chosen: Mapping[str, Any]) -> int:
+    """Return the number of rounds that can be played in time."""
+    samples = cohort * chosen.get("epochs", 1) * len(training.task.train) / training.size
+    batch = chosen.get("batch", 10)
+    return affordable(training, SECONDS, samples, cohort if batch == "full" else samples / batch)
+
+
+@contextmanager
+def _ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
+    """Open a ledger of differential privacy for the audit alone, so that no client of a real run is charged."""
+    with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
+        where = run_folder.create(Path(folder) / "run", recipe, "simulator", recipe.workers, None, {})
+        with with_budget(exchange, recipe, where) as opened:
+            yield opened
+
+
+def _batches(clients: Client) -> tuple[int | None, int]:
+    settings = clients.settings
+    return None if settings.batch == "full" else settings.batch, settings.epochs
+
+
+def _samples(seen: _Rounds, clients: Client, training: Training) -> dict[tuple[int, str], Tensor]:
+    """Return what each update, and each mean, was computed on."""
+    found = dict[tuple[int, str], Tensor]()
+    for round, replies in seen.replies.items():
+        used = [clients.local(each.client, each.round, training.shards[each.client], {}).shard for each in replies]
+        found |= {(each.round, _client(each.client)): own for each, own in zip(replies, used, strict=True)}
+        found[round, _group(len(replies))] = torch.cat(used)
+    return found
+
+
+def _server_views(seen: _Rounds, exchange: Exchange) -> list[View]:
+    """Return what the server reads in each round: updates, or with secure aggregation their mean."""
+    privacy = privacy_of(exchange)
+    if privacy is not None and privacy.protocol is not None:
+        return [view for round, replies in seen.replies.items() for view in _mean_view(seen, round, replies)]
+    found: dict[int, View] = {}
+    for reply in sorted(itertools.chain(*seen.replies.values()), key=lambda reply: reply.round):
+        if (reply.round, reply.client) in seen.decoded:
+            view = found.setdefault(reply.round, View("server", reply.round, seen.models[reply.round], {}, {}))
+            name, update = _client(reply.client), seen.decoded[reply.round, reply.client]
+            updates, numbers = {**view.updates, name: update}, {**view.numbers, name: dict(reply.numbers)}
+            found[reply.round] = replace(view, updates=updates, numbers=numbers)
+    return list(found.values())
+
+
+def _mean_view(seen: _Rounds, round: int, replies: Sequence[Reply]) -> Iterator[View]:
+    """Yield the mean of a round, which is decoded as if it were the first client's update; none of a lost round."""
+    for reply in replies:
+        if (reply.round, reply.client) in seen.decoded:
+            name, update = _group(len(replies)), seen.decoded[reply.round, reply.client]
+            yield View("server", round, seen.models[round], {name: update}, {name: _numbers(replies)})
+            return
+
+
+def _peer_views(seen: _Rounds) -> list[View]:
+    """Return what any client sees in each round: two successive global models.
+
+    It is also assumed to know how much data the others have.
+    """
+    found = list[View]()
+    for round, replies in seen.replies.items():
+        if round + 1 < len(seen.models):
+            name, (before, after) = _group(len(replies)), seen.models[round : round + 2]
+            found.append(View(PEER, round, before, {name: before - after}, {name: _numbers(replies)}))
+    return found
+
+
+def _numbers(replies: Sequence[Reply]) -> dict[str, float]:
+    """Return the number of samples behind a mean, and the mean number of steps, by which the mean is scaled."""
+    samples = sum(each.numbers["samples"] for each in replies)
+    steps = sum(each.numbers["samples"] / samples * each.numbers["steps"] for each in replies)
+    return {"samples": samples, "steps": max(1.0, round(steps))}
+
+
+def _client(number: int) -> str:
+    return f"client {number}"
+
+
+def _group(count: int) -> str:
+    return f"{count} clients"
+
+
+def _split(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+    """Play split learning, and return what each party sees; the server's view is in `RunViews.split`."""
+    chosen, clients = recipe.program.keywords, training.size
+    all_steps, batch, parallel = int(chosen["steps"]), chosen.get("batch", 32), bool(chosen.get("parallel", False))
+    used = (len(training.task.train) / clients if batch == "full" else batch) * (clients if parallel else 1)
+    steps = min(all_steps, affordable(training, SECONDS, used, 4 * (clients if parallel else 1)))
+    run = SplitRun(recipe, training, steps)
+    parameters, _, seen = run.play(steps, lambda step: False)
+    progress(steps, steps)
+    knowledge = Knowledge(training.task, training.layout, 1.0, None, 1)
+    views, samples = run.holder_views(seen)
+    passes = steps * used / len(training.task.train)
+    return RunViews(
+        knowledge, training, [], views, [], samples, parameters, steps, all_steps, passes, split=run, model_reader=PEER
+    )

@@ -1,0 +1,196 @@
+"""Attacks on split learning by a server that follows the protocol, a malicious one, and whoever reads the traffic.
+
+How long decoders and surrogates are trained follows from the number of operations, so that results don't depend on the
+machine.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.privacy.leakage import Finding
+from quorate.privacy.leakage.activation_inversion import train_decoder
+from quorate.privacy.leakage.feature_hijacking import Hijacker, rehearsed
+from quorate.privacy.leakage.prior import Prior
+from quorate.privacy.leakage.split_learning import CutView, hijacked, inversion, labels
+from quorate.privacy.leakage.surrogate_layers import train_surrogate
+from quorate.studies.privacy_audit.cost import PER_SECOND, operations, steps_within
+from quorate.studies.privacy_audit.parties import RunViews
+from quorate.studies.privacy_audit.split_views import SplitRun
+from quorate.tasks import Data
+from quorate.tasks.partitions.iid import iid
+from quorate.training.gradient import Batch
+from quorate.training.training import Training
+
+_PUBLIC = 2_000  # samples that the server has
+_EPOCHS = 40  # of a decoder
+_SURROGATE = 1_500  # steps
+_SEARCH = 300  # steps
+_SECONDS = 5.0  # for each decoder, surrogate and search, as estimated
+_HIJACKED, _REHEARSED = 600, 100  # steps, of the attack and of each rehearsal
+
+
+def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
+    """Attack the first batch, for which the server knows the clients' layers, and the last ones, for which it does not.
+
+    Whoever reads the traffic sees these layers, too, if several clients fetch them from rank 0.
+    """
+    run = played.split
+    if run is None:
+        return []
+    x, y = _public(played)
+    prior, true = Prior.of(x, y), played.training.task.train
+    _, batches, _ = run.play(1, lambda step: True)
+    view, indices = batches.whole
+    found = _inverted(
+        run, run.split(played.training.initial())[0], view, true.x[indices], prior, "first batch", "server"
+    )
+    found += labels(view, true.y[indices], "first batch", _classes(played), partial(_derivatives, run), y)
+    progress(0.3)
+    view, indices = run.last_batches(played.parameters)
+    surrogate = _surrogate(run, played.parameters, view.activations, x, y)
+    progress(0.6)
+    found += _inverted(run, surrogate, view, true.x[indices], prior, "last batches", "server")
+    found += labels(view, true.y[indices], "last batches", _classes(played), partial(_derivatives, run), y)
+    progress(0.8)
+    known = run.split(played.parameters)[0] if run.clients > 1 else surrogate
+    return found + _inverted(run, known, view, true.x[indices], prior, "last batches", "network")
+
+
+def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
+    """Let a malicious server pull the clients' layers to its own encoder, and decode the batches after that."""
+    run = played.split
+    if run is None:
+        return []
+    (x, y), (initial, *_) = _public(played), run.split(played.training.initial())
+    with torch.no_grad():
+        target, huge = (run.parts[0].differentiable_outputs(initial, factor * x) for factor in (1, 1e3))
+    parallel = run.clients if run.is_parallel else 1
+    each = run.batch * (operations(played.training) + 2 * target[0].numel() * min(len(target), 512)) / PER_SECOND
+    affordable = int(3 * _SECONDS / (parallel * (each + 3e-3)))
+    steps, rehearsals = min(played.of, _HIJACKED, max(20, affordable)), itertools.count(1)
+    rehearsed_steps = min(steps, _REHEARSED, max(20, affordable // 12))
+
+    def error(hijacker: Hijacker) -> float:
+        progress(min(0.5, 0.04 * next(rehearsals)))
+        return _rehearse(run, hijacker, x, y, rehearsed_steps)
+
+    hijacker = rehearsed(target, float(huge.abs().max()) < 10 * float(target.abs().max()), error)
+    decode = _decoder(run, initial, x)
+    batches = _hijack(run, hijacker, steps, 256, lambda share: progress(0.5 + 0.5 * share))
+    if batches is None:
+        return []
+    view, indices = batches
+    true = played.training.task.train.x[indices]
+    return hijacked(decode, view, true, Prior.of(x, y), hijacker.factor(steps))
+
+
+def _hijack(
+    run: SplitRun, hijacker: Hijacker, steps: int, samples: int, progress: Callable[[float], None]
+) -> tuple[CutView, Tensor] | None:
+    """Return the last batches of a malicious server, and their positions; None if clients stop.
+
+    Args:
+        samples: that are wanted, at least.
+    """
+    parallel = run.clients if run.is_parallel else 1
+    last = math.ceil(samples / (run.batch * parallel))
+
+    def forge(activations: Tensor, number: int) -> Tensor:
+        progress(number / (parallel * steps))
+        return hijacker.derivative(activations, number // parallel)
+
+    try:
+        _, batches, _ = run.play(steps, lambda step: step >= steps - last, forge=forge)
+    except QuorateError:  # the clients' loss is not finite any more
+        return None
+    return batches.whole
+
+
+def _rehearse(run: SplitRun, hijacker: Hijacker, x: Tensor, y: Tensor, steps: int) -> float:
+    """Return the relative error of activations after an attack on clients that have public samples (m, ...)."""
+    times = math.ceil(run.clients * run.batch / len(x))  # so that batches are as large as the real ones
+    data = Data(x.repeat(times, *[1] * (x.dim() - 1)), y.repeat(times, *[1] * (y.dim() - 1)))
+    own = Training(replace(run.training.task, train=data), iid, run.clients, run.training.rand)
+    batches = _hijack(SplitRun(run.recipe, own, steps), hijacker, steps, 8 * run.batch, lambda share: None)
+    if batches is None:
+        return math.inf
+    view, indices = batches
+    expected = hijacker.target[indices % len(x)]
+    return float((view.activations / hijacker.factor(steps) - expected).norm() / expected.norm())
+
+
+def _public(played: RunViews) -> tuple[Tensor, Tensor]:
+    """Return samples of the same kind that the server has: test data."""
+    test = played.training.task.test
+    rows = torch.arange(0, len(test), max(1, -(-len(test) // _PUBLIC)))
+    return test.x[rows], test.y[rows]
+
+
+def _classes(played: RunViews) -> int:
+    """Return the number of classes; 0 if the targets are none."""
+    y = torch.cat([played.training.task.train.y, played.training.task.test.y])
+    return 0 if y.is_floating_point() or y.dim() > 1 or int(y.min()) < 0 else int(y.max()) + 1
+
+
+def _inverted(
+    run: SplitRun, parameters: Tensor, view: CutView, true: Tensor, prior: Prior, when: str, party: str
+) -> list[Finding]:
+    """Invert activations by layers with these parameters (k,)."""
+    first, x = run.parts[0], prior.x
+    layers = partial(first.differentiable_outputs, parameters)
+    decode = _decoder(run, parameters, x)
+    few = x[:32].clone().requires_grad_()
+    steps = steps_within(_SECONDS, lambda: torch.autograd.grad(layers(few).sum(), few), _SEARCH)
+    return inversion(view, layers, decode, true, prior, when, steps, party)
+
+
+def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor], Tensor]:
+    """Return a decoder for layers with these parameters (k,), trained on public samples (m, ...)."""
+    with torch.no_grad():
+        activations = run.as_sent(
+            torch.cat([run.parts[0].differentiable_outputs(parameters, part) for part in x.split(256)])
+        )
+    rand = run.training.rand.fold("audit", "decoder")
+    most, fewest = _EPOCHS * -(-len(x) // 64), 2 * -(-len(x) // 64)
+    steps = steps_within(_SECONDS, lambda: train_decoder(activations[:64], x[:64], rand, epochs=1), most, fewest)
+    return train_decoder(activations, x, rand, epochs=max(1, steps * 64 // len(x)))
+
+
+def _surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    """Return the parameters (k,) that the server's surrogate of the clients' layers ends with."""
+    first, middle, *ends = run.parts
+    (start, *_), (_, own, *_) = run.split(run.training.initial()), run.split(final)
+
+    def loss(given: Tensor, targets: Tensor) -> Tensor:
+        return run.training.task.loss(middle.differentiable_outputs(own, given), targets)
+
+    def train(steps: int) -> Tensor:
+        rand = run.training.rand.fold("audit", "surrogate")
+        whole = None if ends else loss
+        return train_surrogate(first.differentiable_outputs, start, (x, y), activations, rand, loss=whole, steps=steps)
+
+    return train(steps_within(_SECONDS, lambda: train(1), _SURROGATE))
+
+
+def _derivatives(run: SplitRun, outputs: Tensor, y: Tensor) -> Tensor:
+    """Return the derivatives by the server's outputs for some labels, by the clients' last layers as they began."""
+    last = run.parts[-1]
+    known = run.split(run.training.initial())[-1]
+    batch = Batch(torch.arange(len(y)), len(y), ("audit", 0, 0), run.training.rand)
+    return last.loss_and_gradient(known, outputs, y, batch)[2]
+
+
+PARTS: dict[str, Callable[[RunViews, Callable[[float], None]], Sequence[Finding]]] = {
+    "activations": on_activations,
+    "hijacking": on_hijacking,
+}
+"""Of split learning, by name."""

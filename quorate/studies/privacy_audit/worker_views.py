@@ -1,0 +1,156 @@
+"""What the workers of a training see of each other, without a federation: their connections are not encrypted.
+
+The first messages that depend on data are read, since the parameters before them are known to everybody. They hold
+gradients, or what local training has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from quorate.core.prng import StepContext
+from quorate.engines.simulator.batching import Batching
+from quorate.exchange.exchange import Exchange
+from quorate.privacy.leakage import Knowledge, View
+from quorate.programs._deltas import lossless
+from quorate.runs.engines.simulator import play
+from quorate.runs.open_run import exchange_of
+from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.privacy_audit.cost import affordable
+from quorate.studies.privacy_audit.parties import SECONDS, Progress, RunViews, learning_rate
+from quorate.training.training import Training
+
+SERVER = "parameter server"
+
+
+@dataclass(frozen=True)
+class Messages:
+    """What the first messages of a program show, and to whom.
+
+    Args:
+        holds: "gradient"; "parameters" after local steps, or with a lossy codec their change; "update": the parameters
+            before minus those after local steps.
+        reader: who receives each worker's message by itself, besides whoever reads the traffic; None: nobody, if
+            messages are summed on their way.
+        first: the first step, from 0, whose messages depend on data.
+        local: whether all steps up to the message were local ones; else it shows one step.
+    """
+
+    holds: Literal["gradient", "parameters", "update"]
+    reader: str | None = None
+    first: int = 0
+    local: bool = False
+
+
+PROGRAMS: Mapping[str, Messages] = {
+    "synchronous_sgd": Messages("gradient"),
+    "parameter_server": Messages("gradient", SERVER),
+    "local_sgd": Messages("parameters", local=True),
+    "gossip": Messages("parameters", "neighbour", first=1),
+    "diloco": Messages("update", local=True),
+}
+"""By name; the messages of all others are not understood."""
+
+
+@dataclass
+class _Read:
+    """Keeps the pieces of each worker's first message that depends on data, as their receiver decodes them."""
+
+    exchange: Exchange
+    first: int
+    steps: dict[int, int] = field(default_factory=dict)
+    pieces: dict[int, list[Tensor]] = field(default_factory=dict)
+
+    def __call__(self, update: Tensor, at: StepContext) -> None:
+        if at.step >= self.first and self.steps.setdefault(at.rank, at.step) == at.step:
+            self.pieces.setdefault(at.rank, []).append(_as_sent(self.exchange, update, at))
+
+
+def _as_sent(exchange: Exchange, update: Tensor, at: StepContext) -> Tensor:
+    """Return an update as its receiver decodes it."""
+    if exchange.runs_own_collective:
+        return update.clone()
+    if exchange.layout is not None and len(update) not in (exchange.layout.numel, exchange.layout.parameters.numel):
+        exchange = replace(exchange, layout=None)  # a piece
+    message, _ = exchange.encode(update.clone(), exchange.init(update), at)
+    return exchange.decode(message, update, at).clone()
+
+
+def replicated(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+    """Play a program of `PROGRAMS`, and return what each party sees."""
+    size, chosen, trainers = recipe.workers, recipe.program.keywords, training.size
+    shown = PROGRAMS[recipe.tables["program"]["name"]]
+    all_steps, batch = int(chosen["steps"]), chosen.get("batch", 32)
+    used = len(training.task.train) if batch == "full" else trainers * batch
+    steps = min(all_steps, affordable(training, SECONDS, used, trainers))
+    exchange = exchange_of(recipe, size, training)
+    read = _Read(exchange, shown.first)
+    length = {"steps": max(steps, shown.first + 1)}
+    parameters = play(
+        recipe, size, training, exchange=exchange, settings=length, batching=Batching(exact=True), on_update=read
+    )[0]
+    progress(steps, steps)
+    return _views(recipe, training, read, shown, parameters, steps, all_steps)
+
+
+def _views(
+    recipe: Recipe, training: Training, read: _Read, shown: Messages, parameters: Tensor, steps: int, all_steps: int
+) -> RunViews:
+    batch, initial = recipe.program.keywords.get("batch", 32), training.initial()
+    convert = _to_update(shown, read.exchange, initial)
+    updates, samples, numbers = dict[str, Tensor](), dict[tuple[int, str], Tensor](), dict[str, dict[str, float]]()
+    seen = 0
+    for rank, pieces in sorted(read.pieces.items()):
+        name, count = f"worker {rank}", read.steps[rank] + 1 if shown.local else 1
+        message = torch.cat(pieces)
+        seen, update = len(message), torch.zeros_like(initial)
+        update[:seen] = convert(message)
+        indices = [training.batch(rank, step, batch).indices for step in range(count)]
+        updates[name], samples[0, name] = update, torch.cat(indices).unique() if count > 1 else indices[0]
+        numbers[name] = {"samples": len(samples[0, name]), "steps": count}
+    everyone = f"{len(updates)} workers"
+    samples[0, everyone] = torch.cat(list(samples.values()))
+    together = {"samples": float(len(samples[0, everyone])), "steps": next(iter(numbers.values()))["steps"]}
+    weights = training.weights or [1 / training.size] * training.size
+    present = [weights[rank] for rank in sorted(read.pieces)]  # a worker may fail before its first message
+    total = sum(present) if len(present) < training.size else 1.0
+    mean = torch.stack([update * (own / total) for update, own in zip(updates.values(), present, strict=True)]).sum(0)
+    visible = None if seen >= training.layout.parameters.numel else _first_entries(training, seen)
+    view = partial(View, round=0, parameters=initial, visible=visible)
+    gathered = shown.reader is None and not read.exchange.uses_all_reduce  # then every worker receives every update
+    peers = [view("another worker", updates=updates, numbers=numbers)] if gathered else []
+    if not gathered and shown.reader != "neighbour":
+        peers = [view("another worker", updates={everyone: mean}, numbers={everyone: together})]
+    reader = [] if shown.reader is None else [view(shown.reader, updates=updates, numbers=numbers)]
+    own = next(iter(read.pieces.values()))
+    if shown.reader == SERVER and len(own) > 1:  # the first of several servers sees its range only
+        visible = _first_entries(training, len(own[0]))
+        ranges = {name: update * visible for name, update in updates.items()}
+        reader = [replace(reader[0], updates=ranges, visible=visible)]
+    if shown.reader == "neighbour":
+        reader, peers = [], reader
+    passes = steps * (len(training.task.train) if batch == "full" else training.size * batch) / len(training.task.train)
+    lr = 1.0 if shown.holds == "gradient" else learning_rate(recipe.program.keywords["optimizer"])
+    knowledge = Knowledge(training.task, training.layout, lr, None if batch == "full" or not shown.local else batch, 1)
+    network = [view("network", updates=updates, numbers=numbers)]
+    return RunViews(knowledge, training, reader, peers, network, samples, parameters, steps, all_steps, passes)
+
+
+def _first_entries(training: Training, count: int) -> Tensor:
+    """Return 1 for so many first entries of an update (d,), and 0 for the others."""
+    return (torch.arange(training.layout.numel) < count).to(training.layout.dtype)
+
+
+def _to_update(shown: Messages, exchange: Exchange, initial: Tensor) -> Callable[[Tensor], Tensor]:
+    """Return how a message becomes an update: the parameters before minus those after it."""
+    if shown.holds != "parameters":
+        return lambda message: message
+    if lossless(exchange.codec, len(initial)):
+        return lambda message: initial[: len(message)] - message
+    return lambda message: -message

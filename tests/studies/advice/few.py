@@ -1,0 +1,20 @@
+"""A recipe that is trained in a second, and few strategies for it."""
+
+from __future__ import annotations
+
+from quorate.studies.advice import search
+from quorate.studies.advice.strategies import strategies
+from tests.commands import write_recipe
+
+NAMES = ("the recipe as it is", "local_sgd, every 4 steps", "ad_psgd, ring", "pipeline of 4 stages", "parameter_server")
+TARGET = "accuracy=0.8"
+
+
+def few(monkeypatch, tmp_path, **changes):
+    """Write the recipe, and let searches know only some strategies, in a folder of their own."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(search, "alone", lambda recipe: None)
+    monkeypatch.setattr(
+        search, "strategies", lambda recipe, leave_out: [each for each in strategies(recipe) if each.name in NAMES]
+    )
+    return write_recipe(tmp_path, {"workers": 4, **changes})

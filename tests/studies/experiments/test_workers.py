@@ -1,0 +1,51 @@
+"""Processes compute items, and end with their parent's interest."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+
+import pytest
+
+from quorate.core.errors import RunError
+from quorate.studies.experiments.workers import results
+
+
+def square(number):
+    return number**2
+
+
+def killed(_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def interrupted(path):
+    try:
+        path.with_suffix(".began").touch()
+        time.sleep(60)
+    except KeyboardInterrupt:
+        path.touch()
+
+
+def test_each_item_has_its_result():
+    assert dict(results(square, range(5), 2)) == {number: number**2 for number in range(5)}
+
+
+def test_a_process_that_was_killed_is_an_error():
+    with pytest.raises(RunError, match="memory"):
+        list(results(killed, [0], 1))
+
+
+def test_processes_are_interrupted_if_nobody_waits_for_them(tmp_path, monkeypatch):
+    paths = [tmp_path / "one", tmp_path / "two"]
+
+    def stop(connections):
+        while not all(path.with_suffix(".began").exists() for path in paths):
+            time.sleep(0.01)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("quorate.studies.experiments.workers.wait", stop)
+    with pytest.raises(KeyboardInterrupt):
+        list(results(interrupted, paths, 2))
+    assert all(path.exists() for path in paths)
