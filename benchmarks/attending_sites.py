@@ -25,14 +25,14 @@ from figures import figure, run
 from random_events import free_port
 
 from quorate.core.errors import QuorateError
-from quorate.engines.grpc.attendance import Offer
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
-from quorate.runs.federation.attendance.site import HAS_SENT, Site
-from quorate.runs.federation.queue.entries import OVER, Entry, Queue
-from quorate.runs.federation.queue.recipes import id_of, resolved
-from quorate.runs.federation.queue.serve import QueueServer, _Open
+from quorate.sites.protocol import Offer
+from quorate.sites.queue.entries import OVER, Entry, Queue
+from quorate.sites.queue.recipes import id_of, resolved
+from quorate.sites.queue.serve import QueueServer, _Open
+from quorate.sites.site.site import HAS_SENT, Site
 
 SITES = ("north", "south", "west", "east")
 TABLE = "four sites that stay connected"

@@ -107,7 +107,7 @@ def serve(
     from quorate.runs.federation.operators import Ports
 
     if recipe.is_dir():
-        from quorate.runs.federation.queue.serve import serve as serve_queue
+        from quorate.sites.queue.serve import serve as serve_queue
 
         if out is not None or seed is not None or as_json:
             raise RecipeError("--out, --seed and --json are for a single training", "leave them out")
@@ -133,15 +133,15 @@ def serve(
 
 def _metrics(address: str, queue: Path) -> AbstractContextManager[str]:
     require("metrics", "prometheus_client")
-    from quorate.runs.federation import monitoring
-    from quorate.runs.federation.queue.entries import Queue
+    from quorate.sites import monitoring
+    from quorate.sites.queue.entries import Queue
 
     return monitoring.watched_at(address, monitoring.of_queue(Queue(queue)), _log)
 
 
 def _page(address: str, queue: Path, identity: ServerIdentity) -> AbstractContextManager[str]:
-    from quorate.runs.federation.pages import operator_page, server
-    from quorate.runs.federation.queue.entries import Queue
+    from quorate.sites.pages import operator_page, server
+    from quorate.sites.queue.entries import Queue
 
     return server.shown_at(address, operator_page.page(Queue(queue), identity), _log)
 

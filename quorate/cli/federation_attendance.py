@@ -17,7 +17,7 @@ from quorate.core.files import to_json
 from quorate.core.log import dated
 
 if TYPE_CHECKING:
-    from quorate.runs.federation.attendance.attend import Attendant  # needs gRPC
+    from quorate.sites.site.attend import Attendant  # needs gRPC
 
 Home = Annotated[Path, typer.Argument(help="The client's home folder, such as `north-home`.", show_default=False)]
 
@@ -49,7 +49,7 @@ def attend(
     require_installed()
     from quorate.network.proxy import use_proxy
     from quorate.network.signals import run_until_signal
-    from quorate.runs.federation.attendance.attend import Attendant
+    from quorate.sites.site.attend import Attendant
 
     use_proxy(proxy)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
@@ -68,7 +68,7 @@ def attend(
 
 def _page(address: str, attendant: Attendant, rules: Path, bundle: Path) -> AbstractContextManager[str]:
     from quorate.network.identity.credentials import ClientIdentity
-    from quorate.runs.federation.pages import server, site_page
+    from quorate.sites.pages import server, site_page
 
     shown = site_page.page(attendant.site, rules, ClientIdentity.load(bundle), lambda: attendant.connected)
     return server.shown_at(address, shown, _log)
@@ -77,7 +77,7 @@ def _page(address: str, attendant: Attendant, rules: Path, bundle: Path) -> Abst
 def _metrics(address: str, attendant: Attendant, bundle: Path) -> AbstractContextManager[str]:
     require("metrics", "prometheus_client")
     from quorate.network.identity.credentials import ClientIdentity
-    from quorate.runs.federation import monitoring
+    from quorate.sites import monitoring
 
     watched = monitoring.of_site(attendant.site, ClientIdentity.load(bundle), lambda: attendant.connected)
     return monitoring.watched_at(address, watched, _log)
@@ -95,7 +95,7 @@ def approve(
     by: Annotated[str, typer.Option(help="Who decides, for the reports. Default: the user's name.")] = "",
 ) -> None:
     """Decide whether this site takes part in a training that waits for a person."""
-    from quorate.runs.federation.attendance.site import Site
+    from quorate.sites.site.site import Site
 
     decided = Site(home).decide(training, refuse, why, by)
     write_output(f"this site {'does not take part' if refuse else 'takes part'} in `{decided.name}`")
@@ -108,7 +108,7 @@ def log(
     as_json: Json = False,
 ) -> None:
     """Show what has happened at this site."""
-    from quorate.runs.federation.attendance.site import Site
+    from quorate.sites.site.site import Site
 
     site = Site(home)
     names = {each.id: each.name for each in site.trainings()}
@@ -139,8 +139,8 @@ def report(
     ] = None,
 ) -> None:
     """Write a page for the data protection officer: on a training, a year, or a withdrawn consent."""
-    from quorate.runs.federation.attendance.officer import report as reports
-    from quorate.runs.federation.attendance.officer import withdrawal
+    from quorate.sites.officer import report as reports
+    from quorate.sites.officer import withdrawal
 
     if person and not withdrawn:
         raise RecipeError("--person needs the day on which the consent was withdrawn", "--withdrawn 2026-05-01")

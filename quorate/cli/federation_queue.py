@@ -45,8 +45,8 @@ def submit(
     priority: Annotated[int, typer.Option(help="Trainings with a larger number come first.")] = 0,
 ) -> None:
     """Add a training to a queue, or change one that waits."""
-    from quorate.runs.federation.queue.entries import Queue
-    from quorate.runs.federation.queue.recipes import resolved
+    from quorate.sites.queue.entries import Queue
+    from quorate.sites.queue.recipes import resolved
 
     held = Queue.open(folder)
     resolved(recipe, recipe.stem, max(_FEWEST, len(held.sites())))
@@ -60,7 +60,7 @@ def queue(
     as_json: Json = False,
 ) -> None:
     """Show the trainings of a queue, its clients, and what happened last."""
-    from quorate.runs.federation.queue.entries import OVER, Queue
+    from quorate.sites.queue.entries import OVER, Queue
 
     held = Queue.open(folder)
     while wait and any(each.state not in OVER for each in held.entries()):
@@ -85,7 +85,7 @@ def queue(
 
 def cancel(folder: Folder, name: Name) -> None:
     """End a training that waits or runs."""
-    from quorate.runs.federation.queue.entries import Queue
+    from quorate.sites.queue.entries import Queue
 
     entry = Queue.open(folder).cancel(name)
     run = Queue.open(folder).run(entry.name)
@@ -94,6 +94,6 @@ def cancel(folder: Folder, name: Name) -> None:
 
 def repeat(folder: Folder, name: Name) -> None:
     """Begin a training anew, with the recipe of another one."""
-    from quorate.runs.federation.queue.entries import Queue
+    from quorate.sites.queue.entries import Queue
 
     write_output(f"training `{Queue.open(folder).repeat(name).name}` waits; it begins anew")

@@ -1,0 +1,195 @@
+"""For programs that watch others: metrics in the format of Prometheus, and whether all is well, over HTTP.
+
+`/metrics` is for Prometheus, `/health` answers 200 or 503 and a reason. Both say numbers, and names of sites and
+trainings; they need no password, and so listen on this machine only, unless a host is given.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
+from prometheus_client.metrics_core import GaugeMetricFamily
+
+from quorate.core.errors import RunError
+from quorate.federated.round_log import read_rounds
+from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation.handshake import Log
+from quorate.sites.pages.followed import Followed
+from quorate.sites.queue.entries import Queue
+from quorate.sites.site.site import Site
+
+_LOCAL = "127.0.0.1"
+_CONNECTIONS = 16
+_SECONDS = 10.0  # for a request
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A metric.
+
+    Args:
+        name: after `quorate_`.
+        about: what it is.
+        label: the name of its label; "": it has none.
+        values: by the label's value.
+    """
+
+    name: str
+    about: str
+    label: str
+    values: Mapping[str, float]
+
+
+@dataclass(frozen=True)
+class Watched:
+    """What is watched.
+
+    Args:
+        metrics: returns them as they are now.
+        problem: returns why all is not well; "" if it is.
+    """
+
+    metrics: Callable[[], Iterator[Metric]]
+    problem: Callable[[], str] = lambda: ""
+
+
+class _Sum:
+    """Adds up what the lines of a growing file say; each is read once."""
+
+    def __init__(self, path: Path, value: Callable[[dict[str, Any]], int]) -> None:
+        self._total, self._value = 0, value
+        self._file = Followed(path, 1, self._add)
+
+    def _add(self, line: dict[str, Any]) -> None:
+        self._total += self._value(line)
+
+    def __call__(self) -> int:
+        self._file.lines()
+        return self._total
+
+
+def _problems(folder: Path) -> _Sum:
+    return _Sum(folder / "events.jsonl", lambda line: int(bool(line.get("problem"))))
+
+
+def of_queue(queue: Queue) -> Watched:
+    """Watch a server with a queue."""
+    problems = _problems(queue.folder)
+
+    def metrics() -> Iterator[Metric]:
+        entries, sites = queue.entries(), queue.sites()
+        states = Counter[str](each.state for each in entries)
+        yield Metric("trainings", "Trainings of the queue, by their state.", "state", states)
+        connected = {str(each["name"]): float(each["state"] == "connected") for each in sites}
+        yield Metric("site_connected", "Whether a site is connected.", "site", connected)
+        ends = {str(each["name"]): datetime.fromisoformat(each["expires"]).timestamp() for each in sites}
+        yield Metric("certificate_ends_seconds", "When a site's certificate ends, as Unix time.", "site", ends)
+        running = [each.name for each in entries if each.state == "running"]
+        rounds = {name: len(read_rounds(queue.run(name))) for name in running}
+        yield Metric("rounds", "Rounds that a running training has done.", "training", rounds)
+        yield Metric("problems", "Events that needed attention, since the beginning.", "", {"": problems()})
+
+    return Watched(metrics)
+
+
+def of_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], bool]) -> Watched:
+    """Watch a site that stays connected."""
+    problems, sent = _problems(site.home), _Sum(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0)))
+
+    def metrics() -> Iterator[Metric]:
+        states, spent = Counter[str](each.state for each in site.trainings()), site.spent()
+        yield Metric("connected", "Whether the server has answered last.", "", {"": float(is_connected())})
+        yield Metric("trainings", "Trainings at this site, by their state.", "state", states)
+        yield Metric("sent_bytes", "Bytes of all replies that have left this site.", "", {"": sent()})
+        epsilons = {"all": spent.total, "365 days": spent.year}
+        yield Metric("epsilon", "The epsilon that trainings may have spent.", "period", epsilons)
+        ends = x509.expires(identity.cert).timestamp()
+        yield Metric("certificate_ends_seconds", "When this site's certificate ends, as Unix time.", "", {"": ends})
+        yield Metric("problems", "Events that needed attention, since the beginning.", "", {"": problems()})
+
+    return Watched(metrics, lambda: "" if is_connected() else "the server can't be reached")
+
+
+class _Collector:
+    """Gives Prometheus' own library the metrics."""
+
+    def __init__(self, watched: Watched) -> None:
+        self._watched = watched
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the metrics as they are now."""
+        for each in self._watched.metrics():
+            family = GaugeMetricFamily(f"quorate_{each.name}", each.about, labels=[each.label] if each.label else [])
+            for label, value in each.values.items():
+                family.add_metric([label] if each.label else [], value)
+            yield family
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    server_version, sys_version = "quorate", ""
+    timeout = _SECONDS
+
+    def do_GET(self) -> None:
+        """Answer /metrics and /health."""
+        if self.path == "/metrics":
+            registry = CollectorRegistry()
+            registry.register(_Collector(self.server.watched))
+            self._send(HTTPStatus.OK, generate_latest(registry), CONTENT_TYPE_LATEST)
+        elif self.path == "/health":
+            problem = self.server.watched.problem()
+            status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
+            self._send(status, json.dumps({"ok": not problem, "problem": problem}).encode(), "application/json")
+        else:
+            self._send(HTTPStatus.NOT_FOUND, b"there are /metrics and /health\n", "text/plain")
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log nothing: there are many requests."""
+
+    def _send(self, status: HTTPStatus, content: bytes, kind: str) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Type": kind, "Content-Length": str(len(content))}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content)
+
+
+class _Server(LimitedServer):
+    def __init__(self, address: tuple[str, int], watched: Watched) -> None:
+        self.watched = watched
+        super().__init__(address, _Handler, _CONNECTIONS)
+
+
+@contextmanager
+def watched_at(address: str, watched: Watched, log: Log) -> Iterator[str]:
+    """Answer programs that watch while the context lasts, and yield the address.
+
+    Args:
+        address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
+
+    Raises:
+        QuorateError: if it is no address, or can't be listened at.
+    """
+    host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
+    try:
+        server = _Server((host, port), watched)
+    except OSError as error:
+        raise RunError(f"can't listen at {address} for metrics: {error.strerror}", "--metrics 9100") from error
+    at = f"http://{format_address(host, server.server_port)}"
+    log(f"for monitoring: {at}/metrics and {at}/health")
+    with in_background(server):
+        yield at

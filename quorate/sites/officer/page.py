@@ -1,0 +1,202 @@
+"""Parts of pages for a data protection officer, who prints them: texts, tables and terms. All that is given is text."""
+
+from __future__ import annotations
+
+import html
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from quorate.core import units
+from quorate.core.errors import QuorateError
+from quorate.core.version import VERSION
+from quorate.runs.report.page import document
+from quorate.sites.officer.processing import moment
+
+Cell = str | None
+"""A text, whose lines stay apart; None: it is missing, and only the site can say it."""
+
+_LONG = 20  # characters of a word that may be broken, as it would take the room of other columns
+MISSING = "missing: please fill in"
+TERMS = {
+    "training": "Several organisations train one model together. Each organisation's data stay with it: a computer"
+    " there learns from them, and sends only what it has learnt.",
+    "model": "A program that has learnt from examples how to estimate something. It consists of many numbers.",
+    "site": "An organisation that takes part in trainings with its own data. Also called client.",
+    "server": "The computer that adds up what the sites send, and returns the improved model to them.",
+    "round": "One cycle of a training: the sites receive the model, improve it with their own data, and send updates.",
+    "update": "What a site sends in a round: how the numbers of the model should change. An update contains no rows of"
+    " the data, but it can reveal something about them.",
+    "key holder": "A site that helps to reveal the sum of all updates, but no single one.",
+    "secure aggregation": "Sites encrypt their updates so that the server can read only the sum of all of them.",
+    "differential privacy": "Random numbers (noise) are mixed into what is learnt, so that nobody can be sure whether"
+    " a certain row was among the data. Its strength is called epsilon.",
+    "epsilon": "How much a result may reveal about a single row at most: the smaller, the better. At 1, the row makes"
+    " any result at most 3 times as likely; at 3, 20 times; at 10, 22,000 times. Very rarely, it is more. The"
+    " epsilons of several trainings add up.",
+    "fingerprint": "64 digits and letters that are computed from a file or message (SHA-256). If a single character"
+    " changes, so does the fingerprint. It proves later what was sent, without a copy of it.",
+}
+"""Technical terms, explained for people without technical knowledge."""
+
+
+def escaped(text: object) -> str:
+    """Return a text as HTML, with its line breaks."""
+    return html.escape(str(text)).replace("\n", "<br>")
+
+
+def require_html(to: Path) -> None:
+    """Refuse to write a page over a file of another kind.
+
+    Raises:
+        QuorateError: with a name that is possible.
+    """
+    if to.suffix not in (".html", ".htm"):
+        raise QuorateError(f"the report is an HTML file, and `{to}` is named otherwise", f"--out {to.stem}.html")
+
+
+def plain(text: str) -> str:
+    """Return a message without what only whoever writes recipes has to know: settings in brackets, and backticks."""
+    return re.sub(r" \([^()]*`[^()]*\)", "", text).replace("`", "")
+
+
+def paragraph(text: str) -> str:
+    """Return a paragraph."""
+    return f'<p class="reading">{escaped(text)}</p>' if text else ""
+
+
+def commands(lines: Sequence[str]) -> str:
+    """Return commands to type."""
+    return f"<pre>{html.escape(chr(10).join(lines))}</pre>" if lines else ""
+
+
+def warning(text: str) -> str:
+    """Return a text that nobody should miss."""
+    return f'<div class="open">{escaped(text)}</div>' if text else ""
+
+
+def section(title: str, *parts: str) -> str:
+    """Return a section; its parts are HTML."""
+    return f"<section><h2>{escaped(title)}</h2>{''.join(parts)}</section>"
+
+
+def listed(items: Sequence[str]) -> str:
+    """Return a numbered list of steps; each is HTML."""
+    return f"<ol>{''.join(f'<li>{each}</li>' for each in items)}</ol>"
+
+
+def table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], kind: str = "") -> str:
+    """Return a table of texts.
+
+    Args:
+        kind: "facts": the first column names what stands in the others; "small": many columns.
+    """
+    head = f"<thead><tr>{''.join(f'<th>{escaped(each)}</th>' for each in heads)}</tr></thead>" if heads else ""
+    body = "".join(f"<tr>{''.join(map(_cell, row))}</tr>" for row in rows)
+    return f'<div class="table text {kind}"><table>{head}<tbody>{body}</tbody></table></div>'
+
+
+def _cell(text: Cell) -> str:
+    if text is None:
+        return f'<td class="missing">{MISSING}</td>'
+    long = any(len(word) > _LONG for word in re.split(r"[\s-]", text))
+    return f'<td class="long">{escaped(text)}</td>' if long else f"<td>{escaped(text)}</td>"
+
+
+def bars(values: Mapping[str, float]) -> str:
+    """Return a bar for each value, by its name."""
+    most = max([*values.values(), 1e-9])
+    rows = "".join(
+        f'<tr><td>{escaped(name)}</td><td><div class="bar" style="width:{100 * value / most:.1f}%"></div></td>'
+        f"<td>{units.plain(value)}</td></tr>"
+        for name, value in values.items()
+    )
+    return f'<div class="table text bars"><table><tbody>{rows}</tbody></table></div>'
+
+
+def terms(body: str) -> str:
+    """Return a section with the terms that a page uses."""
+    text = body.lower()
+    used = [(name.capitalize(), meaning) for name, meaning in TERMS.items() if name in text]
+    return section("Terms", table((), used, "facts"))
+
+
+def page(title: str, lead: str, parts: Sequence[str], annex: str = "") -> str:
+    """Return a whole page.
+
+    Args:
+        title, lead: texts.
+        parts, annex: HTML.
+    """
+    now = datetime.now(UTC)
+    body = "\n".join(each for each in parts if each)
+    foot = f"Written by Quorate {VERSION} on {day(now.isoformat())} at {now:%H:%M}, from what this site has recorded."
+    foot += " All times are in UTC (coordinated universal time). This page is no legal advice."
+    lead += ". Technical terms are explained at the end."
+    head = f'<h1>{escaped(title)}</h1><p class="lead">{escaped(lead)}</p>'
+    whole = f'{_STYLE}{head}{body}{terms(body)}<p class="foot">{escaped(foot)}</p>{annex}'
+    return document(escaped(title), whole, charts=False)
+
+
+def day(time: str) -> str:
+    """Return the day of a time as it is stored; "" if there is none."""
+    found = moment(time)
+    return "" if found is None else f"{found.day} {found:%B %Y}"
+
+
+def day_and_time(time: str) -> str:
+    """Return a time as it is stored, in words; "" if there is none."""
+    found = moment(time)
+    return "" if found is None else f"{day(time)}, {found:%H:%M}"
+
+
+def period(start: str, end: str) -> str:
+    """Return from when until when something lasted."""
+    if not end:
+        return f"since {day_and_time(start)}"
+    if day_and_time(start) == day_and_time(end):
+        return day_and_time(start)
+    if day(start) == day(end):
+        first, last = moment(start), moment(end)
+        return f"{day(start)}, {first:%H:%M} to {last:%H:%M}"
+    return f"{day_and_time(start)} to {day_and_time(end)}"
+
+
+def number(amount: int, what: str) -> str:
+    """Return a number of things, such as "1 row" or "1,200 rows"."""
+    plural = "people" if what == "person" else f"{what}s"
+    return f"{units.count(amount)} {what if amount == 1 else plural}"
+
+
+_STYLE = """<style>
+main { max-width: 900px; }
+h1, td, dd, .lead { unicode-bidi: isolate; }
+.text td:last-child { font-size: inherit; }
+.text td:first-child { overflow-wrap: normal; min-width: 0; }
+.text td.long { overflow-wrap: anywhere; }
+.text th { text-align: left; white-space: normal; }
+.facts td:first-child { width: 30%; color: #4a525d; }
+.small table { font-size: 12.5px; }
+.small td, .small th { padding: 5px 6px; }
+.bars td { border: 0; padding: 2px 8px; }
+.bars td:first-child { width: 9em; }
+.bars td:last-child { width: 5em; text-align: right; }
+.bar { background: #0072b2; height: 12px; print-color-adjust: exact; }
+td.missing { color: #b3341b; font-style: italic; }
+h3 { font-size: 15px; margin: 16px 0 2px; }
+ol { margin: 6px 0 0; padding-left: 22px; }
+li { margin: 0 0 10px; }
+.foot { color: #59616d; font-size: 13px; }
+@page { size: A4; margin: 16mm 15mm; }
+@media print {
+  body { background: white; font-size: 10.5pt; }
+  main { max-width: none; padding: 0; }
+  section { border: 0; border-radius: 0; padding: 0; margin: 0 0 16px; }
+  h2, h3 { break-after: avoid; }
+  tr, li, .open, .bad { break-inside: avoid; }
+  thead { display: table-header-group; }
+  .table { overflow: visible; }
+  .annex { break-before: page; }
+}
+</style>"""

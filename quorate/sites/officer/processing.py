@@ -1,0 +1,176 @@
+"""What is known about the processing of a site's data in a training: what it used, what left the site, and measures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import QuorateError
+from quorate.core.files import parsed_toml
+from quorate.core.jsonl import read_lines
+from quorate.core.settings import PrivacySettings, checked
+from quorate.sites.site.site import Site, Training
+
+AUDIT = "audit"
+"""Folder in that of a run, in which `quorate audit` leaves what it has measured for the report."""
+_PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
+_GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
+_WITHOUT_DATA = ("keys", "shares", "survivors")  # kinds of messages that don't depend on a site's data
+_NOT_ATTACKS = ("facts", "bounds")  # parts of an audit
+
+
+@dataclass(frozen=True)
+class Sent:
+    """The messages of a kind that have left a site.
+
+    Args:
+        first, last: when.
+    """
+
+    kind: str
+    number: int
+    bytes: int
+    first: str
+    last: str
+
+
+@dataclass(frozen=True)
+class Measured:
+    """What an audit has measured.
+
+    Args:
+        bounds: how often attacks on membership are right: `name`, `kind`, `value`, `low` and `high`.
+        leaks: who learns what better than by guessing.
+    """
+
+    bounds: Sequence[Mapping[str, Any]]
+    leaks: Sequence[tuple[str, str]]
+
+
+@dataclass(frozen=True)
+class Processing:
+    """A training's processing of a site's data.
+
+    Args:
+        home: the site's.
+        messages: that have left the site for it; see `quorate.sites.site.site`.
+    """
+
+    home: Path
+    training: Training
+    messages: Sequence[Mapping[str, Any]]
+
+    @property
+    def took_part(self) -> bool:
+        """Whether the training may have learnt from this site's data."""
+        return bool(self.training.started)
+
+    @property
+    def end(self) -> str:
+        """When the training has ended here; "" if it goes on, or has never begun."""
+        if not self.took_part or self.training.ended or self.training.state in _GOING_ON:
+            return self.training.ended
+        return max([self.training.started, *(str(each.get("time", "")) for each in self.messages)])
+
+    @cached_property
+    def privacy(self) -> PrivacySettings | None:
+        """The settings of the recipe's protection; None if it can't be read."""
+        try:
+            whole = parsed_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
+            settings: PrivacySettings = checked("privacy", PrivacySettings, whole.get("privacy", {}))
+            return settings
+        except (QuorateError, OSError, ValueError):
+            return None
+
+    @cached_property
+    def sent(self) -> list[Sent]:
+        """What has left the site, by kind."""
+        kinds = dict[str, list[Mapping[str, Any]]]()
+        for each in self.messages:
+            kinds.setdefault(str(each.get("kind", "")), []).append(each)
+        return [
+            Sent(kind, len(found), bytes_of(found), found[0]["time"], found[-1]["time"])
+            for kind, found in kinds.items()
+        ]
+
+    @property
+    def has_sent_updates(self) -> bool:
+        """Whether something has left the site that the training has learnt from its data."""
+        return any(each.get("kind") not in _WITHOUT_DATA for each in self.messages)
+
+    @property
+    def folder(self) -> Path | None:
+        """The folder of the run at this site, which holds its state and the model; None if there is none."""
+        folder = self.home / self.training.run
+        return folder if self.training.run and folder.is_dir() else None
+
+    @property
+    def model(self) -> Path | None:
+        """The folder of the trained model; None if there is none."""
+        folder = self.folder
+        return folder / "model" if folder is not None and (folder / "model" / "run.json").exists() else None
+
+    @cached_property
+    def measured(self) -> Measured | None:
+        """What `quorate audit` has measured, if it left that in the run's folder."""
+        lines = [] if self.folder is None else read_lines(self.folder / AUDIT / _PARTS)
+        parts = {each["part"]: each["found"] for each in lines if each.get("key") == lines[-1].get("key")}
+        if "bounds" not in parts:
+            return None
+        attacks = [found for name, part in parts.items() if name not in _NOT_ATTACKS for found in part]
+        leaks = dict.fromkeys((each["party"], each["target"]) for each in attacks if each["leaks"])
+        return Measured(parts["bounds"], list(leaks))
+
+    def is_in(self, year: int) -> bool:
+        """Return whether the training was decided about, or went on, in a year."""
+        training = self.training
+        begin = moment(training.started or training.decided or training.offered)
+        if begin is None:
+            return False
+        end = moment(self.end) or (datetime.now(UTC) if self.took_part else begin)
+        return begin.year <= year <= end.year
+
+    def is_after(self, day: date) -> bool:
+        """Return whether the training still went on, or began, after a day."""
+        end = moment(self.end)
+        return end is None or end.date() > day
+
+
+def processings(site: Site) -> list[Processing]:
+    """Return what a site's trainings have processed, in the order in which they were offered."""
+    messages = dict[str, list[Mapping[str, Any]]]()
+    for each in site.sent():
+        messages.setdefault(str(each.get("training", "")), []).append(each)
+    return [Processing(site.home, each, messages.get(each.id, [])) for each in site.trainings()]
+
+
+def unrecorded_runs(site: Site) -> Iterator[Path]:
+    """Yield folders of runs that no training names, such as those of `quorate federation join`."""
+    known = {each.run for each in site.trainings()}
+    for each in sorted(site.home.glob("[0-9a-f]" * 32)):
+        if each.is_dir() and each.name not in known:
+            yield each
+
+
+def bytes_of(messages: Sequence[Mapping[str, Any]]) -> int:
+    """Return the size of all messages."""
+    return sum(int(each.get("bytes", 0)) for each in messages)
+
+
+def is_of(message: Mapping[str, Any], year: int) -> bool:
+    """Return whether a message was sent in a year."""
+    sent = moment(str(message.get("time", "")))
+    return sent is not None and sent.year == year
+
+
+def moment(text: str) -> datetime | None:
+    """Return a time as it is stored; None if it has not happened, or can't be read."""
+    try:
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return found if found.tzinfo else found.replace(tzinfo=UTC)

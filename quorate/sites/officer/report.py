@@ -1,0 +1,71 @@
+"""Writes the report to a site's data protection officer: on one training, or the register of a year.
+
+It holds what Articles 30(1) and 35(7) of the GDPR ask for, as far as it is recorded, or the site has said it.
+"""
+
+from __future__ import annotations
+
+import csv
+import hashlib
+import io
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from quorate.runs.report.page import written
+from quorate.runs.report.table_file import as_text
+from quorate.sites.officer.page import require_html
+from quorate.sites.officer.processing import Processing, is_of, processings
+from quorate.sites.officer.site_sections import subject_of
+from quorate.sites.officer.training import training_page
+from quorate.sites.officer.year import year_page
+
+
+def write(home: Path, training: str = "", year: int | None = None, to: Path | None = None) -> tuple[Path, Path]:
+    """Write the report, and the list of all messages that have left the site beside it; return both paths.
+
+    Args:
+        home: the site's.
+        training: name of one; "": the register of a year.
+        year: None: this year.
+        to: the HTML file; None: one in the current folder.
+
+    Raises:
+        QuorateError: if there is no such training or home, or a file can't be written.
+    """
+    subject = subject_of(home)
+    found = processings(subject.site)
+    if training:
+        wanted = subject.site.named(training)
+        chosen = [each for each in found if each.training.id == wanted.id]
+        to = to or Path(f"report-{re.sub(r'[^A-Za-z0-9_-]+', '-', wanted.name)[:80]}.html")
+    else:
+        year = year or datetime.now(UTC).year
+        chosen = [each for each in found if each.is_in(year)]
+        to = to or Path(f"report-{year}.html")
+    require_html(to)
+    beside = to.with_name(f"{to.stem}-messages.csv")  # not STEM.csv, which may be the site's table
+    listed = _list_of(chosen, None if training else year)
+    digest = hashlib.sha256(listed.encode()).hexdigest()
+    reference = f"The file {beside.name} lists each message with its fingerprint. Its own fingerprint: {digest}"
+    if training:
+        text = training_page(subject, chosen[0], reference)
+    else:
+        assert year is not None
+        text = year_page(subject, chosen, year, reference)
+    return written(text, to), written(listed, beside)
+
+
+def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
+    """Return all messages that have left the site as CSV."""
+    text = io.StringIO()
+    file = csv.writer(text, lineterminator="\n")
+    file.writerow(["time", "training", "round", "kind", "bytes", "sha256", "numbers"])
+    for found in chosen:
+        for each in found.messages:
+            if year is None or is_of(each, year):
+                facts = (str(each.get(key, "")) for key in ("round", "kind", "bytes", "sha256"))
+                numbers = " ".join(f"{name}={value}" for name, value in each.get("numbers", {}).items())
+                file.writerow(map(as_text, (str(each.get("time", "")), found.training.name, *facts, numbers)))
+    return text.getvalue()

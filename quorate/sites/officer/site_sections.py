@@ -1,0 +1,155 @@
+"""Sections that the pages for a data protection officer share: what the site says, sends, and has left to spend."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from quorate.core import units
+from quorate.core.errors import QuorateError
+from quorate.sites.officer import page
+from quorate.sites.officer.page import Cell
+from quorate.sites.officer.processing import Processing, bytes_of, unrecorded_runs
+from quorate.sites.site import rules as rule_files
+from quorate.sites.site.rules import Rules
+from quorate.sites.site.site import Site
+
+_SAID = {
+    "organisation": "Responsible organisation (controller)",
+    "jointly": "Others responsible with it (joint controllers)",
+    "officer": "Data protection officer",
+    "contact": "Contact for the trainings",
+    "legal_basis": "Legal basis",
+    "people": "Whose data they are",
+    "data": "Kinds of data",
+    "recipients": "Organisations that receive something",
+    "countries": "Countries outside the EU, and safeguards",
+    "keep": "How long what is kept",
+    "necessity": "Why the trainings are necessary and proportionate",
+}
+"""What only the site can say, by its key in `Statements`."""
+_KEYS = "Keys: random numbers for secure aggregation"
+_KINDS = {
+    "train": "Update: what the model has learnt from this site's data",
+    "counts": "Counts: how many rows have which values, so that all sites read their columns alike",
+    "evaluate": "Quality: how well the model fits this site's data",
+    "alone": "Comparison: how well a model fits that this site has trained alone",
+    **dict.fromkeys(("keys", "shares", "survivors", "sum"), _KEYS),
+}
+_TOTAL = "Total"
+
+
+@dataclass(frozen=True)
+class Subject:
+    """The site that a page is about.
+
+    Args:
+        rules: as they are now; None if they can't be read.
+        problem: why not.
+    """
+
+    site: Site
+    rules: Rules | None
+    problem: str = ""
+
+    @property
+    def name(self) -> str:
+        """The responsible organisation, or else the site's name in the federation."""
+        return self.said("organisation") or f"the site “{self.site.setup.client or self.site.home.name}”"
+
+    def said(self, key: str) -> Cell:
+        """Return what the site has said, by a key of `Statements`; None if nothing."""
+        if self.rules is None:
+            return None
+        return getattr(self.rules.report, key) or (self.rules.contact if key == "contact" else "") or None
+
+    def gaps(self) -> str:
+        """Return which entries the site still has to fill in; "" if none."""
+        if self.rules is None:
+            return page.warning(self.problem)
+        missing = [key for key in _SAID if self.said(key) is None]
+        if not missing:
+            return ""
+        return page.warning(
+            f"Only your organisation can fill in what is missing on this page. Write it below [report] in"
+            f" {self.site.setup.rules}, then create the page again: {', '.join(missing)}."
+        )
+
+    def responsibility(self, purpose: str = "") -> str:
+        """Return who is responsible for what.
+
+        Args:
+            purpose: of the training; "": the page is about several.
+        """
+        rows = [(title, self.said(key)) for key, title in _SAID.items() if key != "necessity"]
+        first = [("Purpose of the training", purpose)] if purpose else []
+        return page.section("Responsibility and purpose", page.table((), [*first, *rows], "facts"))
+
+    def limits(self) -> str:
+        """Return how much of the site's limits its trainings may have spent."""
+        spent, rules = self.site.spent(), self.rules
+        limits = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
+        names = ("All trainings so far", "Growth in the last 365 days")
+        rows = [
+            (name, units.plain(used) if used else "none counted", "none" if limit is None else units.plain(limit))
+            for name, used, limit in zip(names, (spent.total, spent.year), limits, strict=True)
+        ]
+        without = dict.fromkeys(each.name for each in self.site.trainings() if each.started and each.epsilon is None)
+        note = f"Not contained, since nothing limits their epsilon: {', '.join(without)}." if without else ""
+        return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(note)
+
+    def unrecorded(self, note: str) -> str:
+        """Return the folders of trainings of which nothing else is known; "" if there are none."""
+        folders = [str(each.absolute()) for each in unrecorded_runs(self.site)]
+        return page.paragraph(note) + page.commands(folders) if folders else ""
+
+
+def subject_of(home: Path) -> Subject:
+    """Return the site with a home folder.
+
+    Raises:
+        QuorateError: if the folder is none of a site.
+    """
+    if not (home / "trainings").is_dir():
+        raise QuorateError(f"`{home}` is not the home folder of a site that attends", "name one such as `north-home`")
+    site = Site(home)
+    if not site.setup.rules:
+        return Subject(site, None, "This site's rules are not known here: it has to attend once with this version.")
+    try:
+        return Subject(site, rule_files.load(Path(site.setup.rules)))
+    except QuorateError as error:
+        return Subject(site, None, f"The site's rules can't be read: {page.plain(error.problem)}")
+
+
+def who_refused(found: Processing) -> str:
+    """Return who has refused a training, as the beginning of a sentence."""
+    by = found.training.decided_by
+    return "The site's rules do not allow it" if by in ("", "rules") else f"Refused by {by}"
+
+
+def kinds(messages: Sequence[Mapping[str, Any]]) -> str:
+    """Return what messages contain, how many there are, and when they were sent."""
+    if not messages:
+        return page.paragraph("No message was sent.")
+    found = dict[str, list[Mapping[str, Any]]]()
+    for each in messages:
+        found.setdefault(kind_of(each), []).append(each)
+    rows = [_amounts(kind, each) for kind, each in found.items()]
+    rows += [_amounts(_TOTAL, messages)] if len(rows) > 1 else []
+    return page.table(("What", "Messages", "Size", "When"), rows)
+
+
+def kind_of(message: Mapping[str, Any]) -> str:
+    """Return what a message contains: a name, a colon, and its meaning."""
+    kind = str(message.get("kind", ""))
+    return _KINDS.get(kind, f"Others: {kind}")
+
+
+def _amounts(what: str, messages: Sequence[Mapping[str, Any]]) -> tuple[Cell, ...]:
+    times = sorted(str(each.get("time", "")) for each in messages)
+    named = dict.fromkeys(name for each in messages for name, value in each.get("numbers", {}).items() if value)
+    beside = f"\nwith these numbers: {', '.join(named)}" if named and what != _TOTAL else ""
+    size = units.size(bytes_of(messages)) if bytes_of(messages) else "only numbers"
+    return what + beside, units.count(len(messages)), size, page.period(times[0], times[-1])

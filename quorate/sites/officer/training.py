@@ -1,0 +1,263 @@
+"""The page on one training, for a site's data protection officer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from quorate.core import units
+from quorate.core.files import typed
+from quorate.core.settings import PrivacySettings
+from quorate.runs.federation.expected_privacy import strength
+from quorate.sites.officer import page
+from quorate.sites.officer.page import number
+from quorate.sites.officer.processing import AUDIT, Processing
+from quorate.sites.officer.site_sections import Subject, kind_of, kinds, who_refused
+
+_PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
+_LISTED = 100  # messages that are printed; the file beside the page holds all
+_GUESSING = 0.5  # share of right answers about membership
+
+
+def training_page(subject: Subject, found: Processing, reference: str) -> str:
+    """Return the page on a training.
+
+    Args:
+        reference: where all messages are listed.
+    """
+    training = found.training
+    parts = [page.section("In short", page.paragraph(_outcome(found)), page.paragraph(_summary(found)))]
+    parts += [subject.gaps(), subject.responsibility(training.purpose or "none is stated")]
+    if found.took_part:
+        parts += [
+            _data(found),
+            _left(found, reference),
+            _readers(found),
+            _protection(subject, found),
+            _remains(found),
+            _assessment(subject),
+        ]
+    lead = f"Record of processing at {subject.name}"
+    return page.page(f"Training “{training.name}”", lead, parts, _annex(found))
+
+
+def _outcome(found: Processing) -> str:
+    """Return in a sentence whether the site took part, and how that ended."""
+    training = found.training
+    if not found.took_part:
+        if training.state == "refused":
+            return f"This site did not take part. {who_refused(found)}: {page.plain(training.why)}."
+        waits = {
+            "asked": "A person at this site has to decide.",
+            "accepted": "It has been accepted.",
+            "cancelled": "The server has cancelled it.",
+        }
+        return f"This training has not begun at this site. {waits.get(training.state, 'Nobody has decided yet.')}"
+    when = page.period(training.started, found.end)
+    sent = (
+        "Until then, it has sent what it learnt." if found.has_sent_updates else "It has sent nothing that it learnt."
+    )
+    ends = {
+        "ended": f"It has ended{': ' if training.why else ''}{training.why}.",
+        "failed": f"This site's part failed: {page.plain(training.why)}. {sent}",
+        "cancelled": "Later, the server has cancelled it.",
+        "refused": f"Later, it was stopped here: {page.plain(training.why)}.",
+    }
+    return (
+        f"This site took part in this training: {when}. {ends.get(training.state, 'The training has not ended yet.')}"
+    )
+
+
+def _summary(found: Processing) -> str:
+    if not found.took_part:
+        return "No training with the data of this site has taken place. The server was told the reason above."
+    rows = found.training.rows
+    learnt = "its data" if rows is None else number(rows, "row")
+    return (
+        f"A computer at this site learnt from {learnt}. The rows themselves were not sent. What was sent, and the"
+        " trained model, can still reveal something about people; this page names the measures against that,"
+        " and their limits."
+    )
+
+
+def _data(found: Processing) -> str:
+    training = found.training
+    people = "not counted: the rules name no column that tells people apart (person)"
+    rows = [
+        ("Kind of task", training.task),
+        ("Rows", units.count(training.rows)),
+        ("People", people if training.people is None else units.count(training.people)),
+        ("Columns", ", ".join(training.columns) or "none: the data are no table"),
+    ]
+    rows += [("File", f"{name}\nfingerprint: {digest or 'not computed'}") for name, digest in training.files.items()]
+    note = f"Rows and people were counted when the training was accepted ({page.day_and_time(training.decided)})."
+    return page.section("Data that were used", page.table((), rows, "facts"), page.paragraph(note))
+
+
+def _left(found: Processing, reference: str) -> str:
+    """Return what has left the site."""
+    told = "when this site is connected, with which version; how many rows it has; why it refuses a training or fails"
+    if found.training.task == "table":
+        told += "; which columns it has, and which of them differ from those of others"
+        if not _has_features(found):
+            told += "; of columns with few different values, those that at least five rows have"
+    return page.section(
+        "What left this site",
+        kinds(found.messages),
+        page.paragraph(reference if found.messages else ""),
+        page.paragraph(f"Besides, the server is told: {told}."),
+    )
+
+
+def _has_features(found: Processing) -> bool:
+    """Return whether the recipe said how columns are read, so that the sites need not agree on it."""
+    return not any(each.get("kind") == "counts" for each in found.messages)
+
+
+def _readers(found: Processing) -> str:
+    rows = [(_PARTIES.get(who, who.capitalize()), page.plain(what)) for who, what in found.training.readers.items()]
+    note = "Here, a client is a site that takes part, and a sample is a row."
+    return page.section("Who could read what", page.table(("Who", "What"), rows), page.paragraph(note))
+
+
+def _protection(subject: Subject, found: Processing) -> str:
+    training = found.training
+    decided = "the site's rules" if training.decided_by in ("", "rules") else training.decided_by
+    rows = [
+        ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
+        *_of_updates(found.privacy),
+        ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
+        ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
+    ]
+    return page.section(
+        "Measures that protect people",
+        page.table((), rows, "facts"),
+        "<h3>Promised and measured</h3>",
+        *_measured(subject.site.setup.data, found),
+        "<h3>Limits of this site</h3>",
+        subject.limits(),
+    )
+
+
+def _of_updates(privacy: PrivacySettings | None) -> Iterator[tuple[str, str]]:
+    """Yield the measures that a recipe sets."""
+    if privacy is None:
+        yield "Protection of updates", "unknown: the recipe of this training can't be read"
+        return
+    yield (
+        "Secure aggregation",
+        f"Yes. The server can read only the sum of the updates of at least {privacy.min_clients} sites."
+        if privacy.secure_aggregation
+        else "No. The server could read this site's updates, and may have reconstructed data from them.",
+    )
+    noisy = []
+    if privacy.example_noise_multiplier:
+        noisy.append("This site has mixed noise into what it learnt from each row.")
+    if privacy.noise_multiplier:
+        local = privacy.noise in ("local", "distributed")
+        noisy.append(
+            "This site has mixed noise into its updates."
+            if local
+            else "The server adds noise to the sum of the updates: it has to be trusted with that."
+        )
+    yield (
+        "Differential privacy",
+        " ".join([*noisy, _promise(privacy)])
+        if noisy
+        else ("No. Nothing limits what the model may reveal about a single row."),
+    )
+
+
+def _promise(privacy: PrivacySettings) -> str:
+    if privacy.max_epsilon is None:
+        return "No limit was set for epsilon."
+    worth = strength(privacy.max_epsilon).partition(";")[0]
+    of_rows = " For a person with several rows, it is larger." if not privacy.noise_multiplier else ""
+    return f"Epsilon is at most {privacy.max_epsilon:g}: {worth}.{of_rows}"
+
+
+def _measured(data: str, found: Processing) -> Iterator[str]:
+    """Yield what an audit has measured, or how to measure it with the site's data folder."""
+    if found.measured is None:
+        yield page.paragraph(
+            "Nobody has measured yet what the trained model reveals."
+            + (" This command does, on this machine; afterwards, create this page again:" if found.model else "")
+        )
+        if found.model is not None and found.folder is not None:
+            given = f" --data {typed(data)}" if data else ""
+            yield page.commands(
+                [f"quorate audit {typed(found.model.absolute())}{given} --out {typed(found.folder.absolute() / AUDIT)}"]
+            )
+        return
+    rows = [("By guessing", _percent(_GUESSING))]
+    for each in found.measured.bounds:
+        if each["kind"] == "attack":
+            rows.append(("Measured, by the best attack that was tried", _percent(each["value"], each)))
+        elif each["kind"] == "upper bound":
+            rows.append((f"Promised ({each['name']}): at most", _percent(each["value"])))
+    yield page.paragraph(
+        "Somebody has the trained model, and wants to know whether a certain row was used for it. So often, the"
+        " answer is right:"
+    )
+    yield page.table((), rows, "facts")
+    leaks = "; ".join(f"{party}: {target}" for party, target in found.measured.leaks)
+    yield page.paragraph(
+        f"The measurement repeated the training with this site's data. Better than by guessing, it recovered: {leaks}."
+        if leaks
+        else "No other attack was better than guessing. Stronger ones may exist."
+    )
+
+
+def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
+    text = f"{100 * share:.0f} %"
+    if interval is None or interval.get("low") is None or interval.get("high") is None:
+        return text
+    return f"{text} (between {100 * interval['low']:.0f} and {100 * interval['high']:.0f} %)"
+
+
+def _remains(found: Processing) -> str:
+    here = f"its folder was not recorded: look for folders with long names in {found.home.absolute()}"
+    if found.training.run:
+        folder = found.folder
+        here = "nothing" if folder is None else f"{folder.absolute()}\nthe model, and the last update"
+    rows = [
+        ("At this site", here),
+        ("At the server", f"the model, and its earlier versions (folder runs/{found.training.name} of its queue)"),
+        ("At the other sites", "the model"),
+    ]
+    note = "Nothing deletes these by itself. The entry “how long what is kept” has to be carried out by people."
+    return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
+
+
+def _assessment(subject: Subject) -> str:
+    """Return where an impact assessment finds what it needs."""
+    rows = [
+        ("Description of the processing", "all sections above"),
+        ("Necessity and proportionality", subject.said("necessity")),
+        (
+            "Risks for people",
+            "for you to assess. “Who could read what” and “Promised and measured” say what could become known.",
+        ),
+        ("Measures against the risks", "“Measures that protect people”"),
+    ]
+    intro = "If you have to write one (Article 35(7) GDPR), this page contains:"
+    return page.section("For a data protection impact assessment", page.paragraph(intro), page.table((), rows, "facts"))
+
+
+def _annex(found: Processing) -> str:
+    rows = [
+        (
+            page.day_and_time(str(each.get("time", ""))),
+            str(each.get("round", "")),
+            kind_of(each).partition(":")[0],
+            units.count(int(str(each.get("bytes", 0)))),
+            str(each.get("sha256", "")),
+        )
+        for each in found.messages[:_LISTED]
+    ]
+    if not rows:
+        return ""
+    more = len(found.messages) - len(rows)
+    note = page.paragraph(f"{number(more, 'more message')} in the file beside this page." if more else "")
+    heads = ("When", "Round", "Kind", "Bytes", "Fingerprint")
+    inner = page.section("Annex: messages that left this site", page.table(heads, rows, "small"), note)
+    return f'<div class="annex">{inner}</div>'

@@ -1,0 +1,227 @@
+"""What a withdrawn consent means for a site's trainings: which used the data, what to delete, and what remains."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import date
+from pathlib import Path
+
+from quorate.core import units
+from quorate.core.errors import DataError, QuorateError
+from quorate.core.files import sha256_of, typed
+from quorate.runs.report.page import written
+from quorate.sites.officer import page
+from quorate.sites.officer.page import number
+from quorate.sites.officer.processing import Processing, processings
+from quorate.sites.officer.site_sections import subject_of
+from quorate.sites.site.site import Site
+
+_SHOWN = 20  # rows of a file that are named
+_UNRECORDED = "Trainings of which only a folder is known may have used the data, too. Step 3 holds for these folders:"
+_KEPT = "trainings, events.jsonl, sent.jsonl and privacy.jsonl"
+
+
+def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Path:
+    """Write the page on a withdrawn consent, and return its path.
+
+    Args:
+        home: the site's.
+        day: on which it was withdrawn, such as "2026-05-01".
+        person: what stands for this person in a column of the site's tables; "": all data of the site.
+        to: the HTML file; None: one in the current folder.
+
+    Raises:
+        QuorateError: if the day is none, or the file can't be written.
+    """
+    try:
+        withdrawn = date.fromisoformat(day)
+    except ValueError as error:
+        raise DataError(f"`{day}` is not a day", "--withdrawn 2026-05-01") from error
+    to = to or Path(f"withdrawn-{withdrawn}.html")
+    page.require_html(to)
+    subject = subject_of(home)
+    site = subject.site
+    used = [each for each in processings(site) if each.took_part]
+    column = "" if subject.rules is None else subject.rules.person
+    rows = _rows_now(used, person, column) if person else {}
+    found = [(each, _contained(each, rows) if person else "yes") for each in used]
+    affected = [each for each, contained in found if contained != "no"]
+    learnt = [each for each in affected if each.has_sent_updates or not each.end]
+    whose = f"the person “{person}”" if person else "a person, or of the whole site"
+    shown = page.day(day)
+    parts = [
+        page.section("In short", page.paragraph(_summary(learnt, withdrawn))),
+        page.section(
+            "1. Which trainings used the data", *_trainings(found, withdrawn, person), subject.unrecorded(_UNRECORDED)
+        ),
+        page.section("2. Stop the use", *_stop(site, affected, rows, person)),
+        page.section("3. Delete", *_delete(site, affected)),
+        page.section("4. What remains", *_remains(learnt)),
+        page.section("5. Train anew, if the models must forget the data", *_anew(learnt)),
+    ]
+    lead = f"For the data of {whose}, at {subject.name}"
+    return written(page.page(f"Consent withdrawn on {shown}", lead, parts), to)
+
+
+def _rows_now(used: Sequence[Processing], person: str, column: str) -> dict[str, list[str]]:
+    """Return the places in which a person stands today, by each file that trainings have read and that is there."""
+    files = dict.fromkeys(name for each in used for name in each.training.files)
+    return {name: _places(Path(name), person, column) for name in files if Path(name).is_file()}
+
+
+def _places(path: Path, person: str, column: str) -> list[str]:
+    """Return the rows of a file in which a person stands, in words."""
+    from quorate.tasks.columns.files import read
+
+    try:
+        table = read(path)
+    except QuorateError:
+        return []
+    names = [table.columns.spelt(column)] if column and table.columns.has(column) else list(table.columns)
+    return [
+        f"row {table.place(row)}, column {name}"
+        for name in names
+        for row in (table.columns[name].written().str.strip_chars() == person.strip()).fill_null(False).arg_true()
+    ]
+
+
+def _contained(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
+    """Return whether a person's rows were in a training: "yes", "no" or "unknown"."""
+    files = found.training.files
+    unchanged = [name for name, digest in files.items() if name in rows and digest and sha256_of(Path(name)) == digest]
+    if any(rows[name] for name in unchanged):
+        return "yes"
+    return "no" if files and len(unchanged) == len(files) else "unknown"
+
+
+def _summary(learnt: Sequence[Processing], withdrawn: date) -> str:
+    if not learnt:
+        return "No recorded model has learnt from these data. Only steps 1 to 3 are left to do."
+    later = sum(each.is_after(withdrawn) for each in learnt)
+    when = f"{later} of them also after" if 0 < later < len(learnt) else "also after" if later else "but only before"
+    text = f"{number(len(learnt), 'training')} may have learnt from these data, {when} the consent was withdrawn"
+    return f"{text}. What was learnt can't be taken out of a model. This page says what can be done, in five steps."
+
+
+def _trainings(found: Sequence[tuple[Processing, str]], withdrawn: date, person: str) -> list[str]:
+    said = {
+        "yes": "yes",
+        "no": "no: its files are unchanged, and do not contain this person",
+        "unknown": "assume so: its files have changed since, so that nobody can tell",
+    }
+    rows = [
+        (
+            f"{each.training.name}\nfor: {each.training.purpose or 'no purpose stated'}",
+            page.period(each.training.started, each.training.ended),
+            said[contained] + ("" if each.has_sent_updates else "\n(nothing that it learnt has left this site)"),
+            "after the withdrawal, too" if each.is_after(withdrawn) else "before the withdrawal",
+        )
+        for each, contained in found
+    ]
+    if not rows:
+        return [page.paragraph("None is recorded.")]
+    note = "" if person else "A person's data were in all of these trainings, if they were in the site's files then."
+    return [page.table(("Training", "When", "Used the data", "Before or after"), rows), page.paragraph(note)]
+
+
+def _stop(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str) -> list[str]:
+    files = dict.fromkeys(name for each in affected for name in each.training.files)
+    where = [(name, _where(rows.get(name), person)) for name in files]
+    running = [each.training.name for each in affected if each.training.state in ("training", "accepted")]
+    steps = [
+        page.escaped("Delete the rows from the site's files. The next training reads the files anew.")
+        + (page.table(("File", "Rows to delete"), where) if where else ""),
+        page.escaped("Delete them from copies and backups of these files, as your own rules say."),
+    ]
+    if running:
+        steps.insert(
+            1,
+            page.escaped(
+                f"Still going on: {', '.join(running)}. End the process quorate federation attend before you delete the"
+                " rows, and start it again afterwards."
+            ),
+        )
+    if not person:
+        steps.append(
+            page.escaped(
+                "If the whole site withdraws, end the process quorate federation attend for good, and let the server's"
+                " operator revoke this site:"
+            )
+            + page.commands([f"quorate federation revoke FEDERATION {typed(site.setup.client or 'NAME')}"])
+        )
+    return [page.listed(steps)]
+
+
+def _where(places: Sequence[str] | None, person: str) -> str:
+    if not person:
+        return "those of the person, or the whole file"
+    if places is None:
+        return "this file is not there any more"
+    more = f"\nand {number(len(places) - _SHOWN, 'other')}" if len(places) > _SHOWN else ""
+    return "\n".join(places[:_SHOWN]) + more if places else f"none: “{person}” does not stand in it today"
+
+
+def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
+    folders = dict.fromkeys(str(each.folder.absolute()) for each in affected if each.folder is not None)
+    names = ", ".join(dict.fromkeys(f"runs/{each.training.name}" for each in affected))
+    here = (
+        page.commands(list(folders))
+        if folders
+        else page.paragraph("Of these trainings, no folder is recorded and still there.")
+    )
+    steps = [
+        page.escaped("At this site, delete these folders. They hold the trained model and the last update:") + here,
+        page.escaped(
+            f"Keep the other files in {site.home.absolute()}: {_KEPT}. They hold no rows. They prove what happened, and"
+            " without them later trainings could exceed this site's limits."
+        ),
+    ]
+    if names:
+        steps.append(
+            page.escaped(
+                f"Ask the operator of the server to delete, in the folder of the queue, below {names}: the folder"
+                " replies, which holds single updates, if it exists; and clients.json, which says how well the model"
+                " fits each site's data."
+            )
+        )
+    return [page.listed(steps)]
+
+
+def _remains(learnt: Sequence[Processing]) -> list[str]:
+    if not learnt:
+        return [page.paragraph("No model has learnt from these data.")]
+    rows = [
+        (
+            each.training.name,
+            "nothing limits what it may reveal about a row"
+            if each.training.epsilon is None
+            else f"epsilon is at most {units.plain(each.training.epsilon)}",
+        )
+        for each in learnt
+    ]
+    return [
+        page.paragraph(
+            "The models of these trainings have learnt from the data, and so have their earlier versions and copies: at"
+            " the server, at the other sites, and wherever somebody has taken them. Nothing can take that out again."
+        ),
+        page.table(("Model", "Protection"), rows),
+    ]
+
+
+def _anew(learnt: Sequence[Processing]) -> list[str]:
+    if not learnt:
+        return [page.paragraph("That is not necessary.")]
+    names = dict.fromkeys(each.training.name for each in learnt)
+    return [
+        page.listed(
+            [
+                page.escaped("First complete step 2, at each site that has data of this person."),
+                page.escaped("The operator of the server repeats the trainings. They begin without the old models:")
+                + page.commands([f"quorate federation repeat QUEUE {typed(name)}" for name in names]),
+                page.escaped(
+                    "Then the operator and all sites delete the old models: the folders of step 3, those of the old"
+                    " trainings at the server, and all copies."
+                ),
+            ]
+        )
+    ]

@@ -1,0 +1,108 @@
+"""The register of a site's trainings in a year, for its data protection officer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from datetime import datetime
+
+from quorate.core import units
+from quorate.core.files import typed
+from quorate.sites.officer import page
+from quorate.sites.officer.page import Cell, number
+from quorate.sites.officer.processing import Processing, bytes_of, is_of, moment
+from quorate.sites.officer.site_sections import Subject, kinds, who_refused
+
+_UNRECORDED = (
+    "This site has also taken part in trainings that are not recorded here, for example by the command quorate"
+    " federation join. Only their folders are known:"
+)
+
+
+def year_page(subject: Subject, chosen: Sequence[Processing], year: int, reference: str) -> str:
+    """Return the register of a year.
+
+    Args:
+        chosen: the trainings of this year.
+        reference: where all messages are listed.
+    """
+    took_part = [each for each in chosen if each.took_part]
+    others = [each for each in chosen if not each.took_part]
+    messages = [each for found in took_part for each in found.messages if is_of(each, year)]
+    refused = sum(each.training.state == "refused" for each in others)
+    summary = (
+        f"In {year}, this site took part in {number(len(took_part), 'training')}, and refused {refused}. It sent"
+        f" {number(len(messages), 'message')} with {units.size(bytes_of(messages))}."
+    )
+    parts = [
+        page.section("In short", page.paragraph(summary)),
+        subject.gaps(),
+        subject.responsibility(),
+        page.section("Trainings that used this site's data", *_register(subject, took_part)),
+        page.section("Trainings that did not use this site's data", _others(others)),
+        page.section("Epsilon by month", _by_month(took_part, year), subject.limits()),
+        page.section("What left this site", kinds(messages), page.paragraph(reference if messages else "")),
+    ]
+    return page.page(f"Register of trainings in {year}", f"Records of processing at {subject.name}", parts)
+
+
+def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
+    """Return a row for each training, and how to see its details."""
+    if not took_part:
+        return [page.paragraph("None."), subject.unrecorded(_UNRECORDED)]
+    heads = ("Training", "When", "Data", "Server can read", "Sent", "Epsilon at most", "State")
+    names = Counter(each.training.name for each in took_part)
+    unique = [each.training.name if names[each.training.name] == 1 else each.training.id for each in took_part]
+    command = f"quorate federation report {typed(subject.site.home.absolute())} --training"
+    return [
+        page.table(heads, [_row(each) for each in took_part], "small"),
+        page.paragraph("These commands write a page with the details of each training:"),
+        page.commands([f"{command} {typed(each)}" for each in unique]),
+        subject.unrecorded(_UNRECORDED),
+    ]
+
+
+def _row(found: Processing) -> tuple[Cell, ...]:
+    training = found.training
+    people = "" if training.people is None else f", {number(training.people, 'person')}"
+    secure = found.privacy is not None and bool(found.privacy.secure_aggregation)
+    return (
+        f"{training.name}\npurpose: {training.purpose or 'none is stated'}",
+        page.period(training.started, found.end),
+        f"{units.count(training.rows)} rows{people}\n{', '.join(training.columns)}",
+        "only the sum of all sites" if secure else "what this site has learnt",
+        f"{number(len(found.messages), 'message')}, {units.size(bytes_of(found.messages))}",
+        "no limit" if training.epsilon is None else f"{training.epsilon:g}",
+        training.state if found.end else "goes on",
+    )
+
+
+def _others(others: Sequence[Processing]) -> str:
+    """Return the trainings that have not used any data, and why."""
+    rows = [
+        (
+            each.training.name,
+            page.day(each.training.decided or each.training.offered),
+            each.training.purpose or "none is stated",
+            _why(each),
+        )
+        for each in others
+    ]
+    return page.table(("Training", "When", "Purpose", "Why"), rows) if rows else page.paragraph("None.")
+
+
+def _why(found: Processing) -> str:
+    training = found.training
+    if training.state == "refused":
+        return f"{who_refused(found)}: {page.plain(training.why)}"
+    return "The server has cancelled it." if training.state == "cancelled" else "It has not begun yet."
+
+
+def _by_month(took_part: Sequence[Processing], year: int) -> str:
+    months = {f"{datetime(year, month, 1):%B}": 0.0 for month in range(1, 13)}
+    for each in took_part:
+        start = moment(each.training.started)
+        if start is not None and start.year == year:
+            months[f"{start:%B}"] = max(months[f"{start:%B}"], each.training.epsilon or 0.0)
+    note = "The limit up to which trainings that began in a month may have spent epsilon, earlier ones included."
+    return (page.bars(months) if any(months.values()) else "") + page.paragraph(note)

@@ -1,0 +1,195 @@
+"""The operator's live page: the sites, the queue with what runs, waits and has ended, and what needs attention."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from markupsafe import Markup
+
+from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.files import parsed_toml, read_text, typed
+from quorate.core.jsonl import read_lines
+from quorate.core.version import VERSION
+from quorate.federated.round_log import FILE as ROUNDS
+from quorate.federated.round_log import read_rounds
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.runs import run_folder
+from quorate.sites.pages import markup
+from quorate.sites.pages.alerts import SOON, expiry, is_recent, just_now, named
+from quorate.sites.pages.followed import Events
+from quorate.sites.pages.server import Page, required
+from quorate.sites.queue.entries import OVER, Entry, Queue
+
+_ENDED, _EVENTS = 30, 15  # that are shown
+_STILL = 60.0  # seconds without a round that need attention, at least
+_PACE = 20  # rounds from which the time left is estimated
+_MEASURES = ("accuracy", "test_loss", "train_loss")
+"""Of them, the first one that a run records is shown."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """How far a training is.
+
+    Args:
+        rounds: of the whole training; 0: unknown.
+        left: seconds; None: unknown, or it stands still.
+        still: seconds since the last round, if that is unusually long.
+        measure: that `curve` shows.
+        curve: its values by round.
+    """
+
+    purpose: str = ""
+    round: int = 0
+    rounds: int = 0
+    left: float | None = None
+    still: float = 0.0
+    measure: str = ""
+    curve: Sequence[tuple[float, float]] = ()
+
+
+def page(queue: Queue, identity: ServerIdentity) -> Page:
+    """Return the page of a queue."""
+    view = _View(queue, identity, Events(queue.folder))
+    return Page(view.show, view.act, view.report)
+
+
+@dataclass(frozen=True)
+class _View:
+    queue: Queue
+    identity: ServerIdentity
+    events: Events
+
+    def show(self) -> tuple[str, Markup]:
+        """Return title and content."""
+        entries, sites = self.queue.entries(), self.queue.sites()
+        events, problems = self.events.lines(), self.events.problems()
+        running = [
+            (each, progress(self.queue.run(each.name), each.started)) for each in entries if each.state == "running"
+        ]
+        alerts = [*_standing(running, events), *self._alerts(entries, sites, problems)]
+        alerts, name = list(dict.fromkeys(alerts)), self.identity.federation
+        return f"({len(alerts)}) {name}" if alerts else name, markup.rendered(
+            "operator.html",
+            federation=name,
+            alerts=alerts,
+            running=running,
+            waiting=[each for each in entries if each.state == "waiting"],
+            ended=[(each, self._result(each)) for each in entries if each.state in OVER][:_ENDED],
+            sites=sites,
+            soon=(datetime.now(UTC) + SOON).isoformat(),
+            version=VERSION,
+            events=events[:_EVENTS],
+            problems=problems,
+            folder=typed(self.queue.folder),
+        )
+
+    def act(self, form: Mapping[str, str]) -> str:
+        """Cancel or repeat a training, or change its priority."""
+        name, what = required(form, "training"), required(form, "do")
+        if what == "cancel":
+            return f"The training {self.queue.cancel(name).name} is cancelled."
+        if what == "repeat":
+            return f"The training {name} is repeated as {self.queue.repeat(name).name}."
+        if what == "priority":
+            given = required(form, "priority")
+            try:
+                entry = self.queue.prioritise(name, int(given))
+            except ValueError as error:
+                raise RecipeError(f"a priority is a whole number, not {given[:40]!r}", "1") from error
+            return f"The training {name} has priority {entry.priority}."
+        raise RecipeError(f"this page can't do {what[:40]!r}")
+
+    def report(self, name: str) -> Path | None:
+        """Return the report of a training's run."""
+        path = self.queue.run(name) / "report.html"
+        return path if any(each.name == name for each in self.queue.entries()) and path.is_file() else None
+
+    def _result(self, entry: Entry) -> dict[str, Any]:
+        """Return the quality of a training in words, and whether it has a report."""
+        where, quality = self.queue.run(entry.name), ""
+        try:
+            facts = run_folder.read(where)
+        except QuorateError:  # it has not begun
+            facts = {}
+        accuracy, compared = (facts.get("result") or {}).get("accuracy"), facts.get("comparison") or {}
+        if accuracy is not None:
+            quality = f"{accuracy:.1%} on test data"
+        elif mean := (compared.get("federated") or {}).get("mean"):
+            written = f"{mean:.1%}" if compared["measure"] == "accuracy" else f"{compared['measure']} {mean:.4g}"
+            quality = f"{written} on average of the sites' own test data"
+        return {"quality": quality, "report": (where / "report.html").is_file()}
+
+    def _alerts(
+        self, entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]], problems: Sequence[Mapping[str, Any]]
+    ) -> Iterator[str]:
+        """Yield what needs attention, the most urgent first."""
+        for entry in entries:
+            if entry.state == "failed" and is_recent(entry.ended):
+                yield f"The training {entry.name} has failed: {entry.why}"
+        yield from just_now(problems, {each.name: each.started for each in entries if each.state == "running"})
+        refusing: dict[tuple[str, str, str], list[str]] = {}
+        for site in sites:
+            for training, decision in site["trainings"].items():
+                if decision["state"] in ("refused", "failed"):
+                    refusing.setdefault((training, decision["state"], decision["why"]), []).append(site["name"])
+        for (training, state, why), names in refusing.items():
+            what = "is refused by" if state == "refused" else "has failed at"
+            yield f"The training {training} {what} {named(names)}: {why}"
+        if away := [site["name"] for site in sites if site["state"] == "away"]:
+            yield f"Not connected: {named(away)}. `quorate federation attend` has to run there."
+        folder = typed(self.identity.folder)
+        for site in sites:
+            if site["state"] != "revoked":
+                command = f"`quorate federation invite {folder} {site['name']} --renew`, and give the file to the site"
+                yield from expiry(
+                    f"The certificate of {site['name']}", datetime.fromisoformat(site["expires"]), command
+                )
+        command = f"`quorate federation renew {folder}`, and start this server again"
+        yield from expiry("This server's certificate", x509.expires(self.identity.cert), command)
+
+
+def _standing(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield which trainings stand still, and what they have reported last."""
+    for entry, far in running:
+        if far.still:
+            last = [each["text"] for each in events if each["training"] == entry.name][:1]
+            yield f"The training {entry.name} has done no round for a while: {''.join(last)}"
+
+
+def progress(where: Path, started: str) -> Progress:
+    """Return how far a run is, by its folder; before, the sites agree on the columns of their tables.
+
+    Args:
+        started: when the training has begun.
+    """
+    try:
+        recipe = parsed_toml(read_text(where / "recipe.toml"))
+    except (FileNotFoundError, QuorateError):
+        since = time.time() - datetime.fromisoformat(started).timestamp()
+        return Progress(still=since if since > _STILL else 0.0)
+    purpose, total = recipe.get("federation", {}).get("purpose", ""), int(recipe["program"].get("rounds", 0))
+    ended = [(each["round"], each["clock_seconds"]) for each in read_rounds(where)][-_PACE:]
+    done, left, pace = ended[-1][0] if ended else 0, None, 0.0
+    if len(ended) > 1:
+        (first, began), (_, ends) = ended[0], ended[-1]
+        pace = (ends - began) / (done - first)
+        left = pace * max(0, total - done)
+        left = left if left < 600 else 60.0 * round(left / 60)
+    still = time.time() - (where / (ROUNDS if ended else "recipe.toml")).stat().st_mtime
+    still = still if still > max(_STILL, 10 * pace) else 0.0
+    lines = read_lines(where / "metrics.jsonl")
+    measure = next((name for name in _MEASURES if any(_is_number(each.get(name)) for each in lines)), "")
+    curve = [(each["step"], each[measure]) for each in lines if measure and _is_number(each.get(measure))]
+    return Progress(purpose, done, total, None if still else left, still, measure.replace("_", " "), curve)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) and math.isfinite(value)

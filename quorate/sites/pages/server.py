@@ -1,0 +1,252 @@
+"""Serves a live page to people who have its address, which holds a secret.
+
+The secret becomes a cookie. As any page that is open in the same browser can send requests here, three rules hold:
+
+- `Host` must be an address or a name of this machine, so that no other name can be made to point here (DNS rebinding).
+- Changes are made by POST, and `Origin` must be this page.
+- The cookie is `SameSite=Strict`, and no script can read it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+import secrets
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, parse_qsl, unquote, urlsplit
+
+from markupsafe import Markup
+
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.log import Problem
+from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_server import LimitedServer, in_background
+from quorate.runs.federation.handshake import Log
+from quorate.sites.pages import markup
+
+_LOCAL = "127.0.0.1"
+_CONNECTIONS = 32
+_SECONDS = 20.0  # for a request
+_FORM_BYTES = 1 << 16  # at most
+_HEADERS = {
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",  # with `no-referrer`, browsers send forms with `Origin: null`
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+_REPORT_POLICY = "sandbox allow-scripts allow-downloads; frame-ancestors 'none'"
+"""A report has scripts of its own, and must not act as this page; the rest of its policy stands in the file."""
+
+
+@dataclass(frozen=True)
+class Page:
+    """What a server shows.
+
+    Args:
+        show: returns title and content.
+        act: carries out a form by its fields, and returns what it has done; it raises `QuorateError` to refuse.
+        report: returns the HTML file of that name; None if there is none.
+    """
+
+    show: Callable[[], tuple[str, Markup]]
+    act: Callable[[Mapping[str, str]], str]
+    report: Callable[[str], Path | None] = lambda name: None
+
+
+@dataclass
+class _Shown:
+    """A page, and who may see it.
+
+    Args:
+        host: at which it listens.
+        secret: that its address holds.
+        said: what the last form has done, until it is shown.
+    """
+
+    page: Page
+    host: str
+    secret: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
+    said: str = ""
+
+    @property
+    def cookie(self) -> str:
+        """The cookie's name: browsers send a machine's cookies to all of its ports."""
+        return f"quorate-{hashlib.sha256(self.secret.encode()).hexdigest()[:8]}"
+
+    def is_secret(self, text: str) -> bool:
+        return hmac.compare_digest(text.encode(), self.secret.encode())
+
+    def is_own(self, host: str) -> bool:
+        """Return whether a `Host` can't have been chosen by another page; its port may be that of a tunnel."""
+        name = urlsplit(f"//{host}").hostname or ""
+        return name in ("localhost", self.host.lower()) or _is_ip(name)
+
+
+class _Server(LimitedServer):
+    def __init__(self, address: tuple[str, int], shown: _Shown) -> None:
+        self.shown = shown
+        super().__init__(address, _Handler, _CONNECTIONS)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    protocol_version = "HTTP/1.1"
+    server_version, sys_version = "quorate", ""
+    timeout = _SECONDS
+
+    def do_GET(self) -> None:
+        self._handle(self._get)
+
+    def do_POST(self) -> None:
+        self._handle(self._post)
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log nothing: addresses hold the secret."""
+
+    def _handle(self, answer: Callable[[str, Mapping[str, list[str]]], None]) -> None:
+        self.close_connection = True
+        try:
+            if not self.server.shown.is_own(self.headers.get("Host", "")):
+                raise _Refused(HTTPStatus.MISDIRECTED_REQUEST, "This page is not served under that name.")
+            path, _, query = self.path.partition("?")
+            answer(path, parse_qs(query, keep_blank_values=True))
+        except _Refused as error:
+            self._send_page(error.status, "refused", markup.alert(error.text))
+        except ConnectionError:
+            raise
+        except Exception as error:  # the page says what is wrong, and the training goes on
+            problem = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
+            self._send_page(HTTPStatus.INTERNAL_SERVER_ERROR, "error", markup.alert(f"This can't be shown: {problem}"))
+
+    def _get(self, path: str, query: Mapping[str, list[str]]) -> None:
+        shown, more = self.server.shown, dict[str, str]()
+        if shown.is_secret(query.get("token", [""])[0]):
+            more["Set-Cookie"] = f"{shown.cookie}={shown.secret}; Path=/; HttpOnly; SameSite=Strict"
+        else:
+            self._require_cookie()
+        if path == "/":
+            title, content = shown.page.show()
+            said = ""
+            if "live" not in query:  # the script asks for the parts that change, not for this one
+                said, shown.said = shown.said, ""
+            self._send_page(HTTPStatus.OK, title, content, said, more)
+        elif (
+            path.startswith("/report/")
+            and (file := shown.page.report(unquote(path.removeprefix("/report/")))) is not None
+        ):
+            self._send(HTTPStatus.OK, file.read_bytes(), {"Content-Security-Policy": _REPORT_POLICY})
+        else:
+            raise _Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
+
+    def _post(self, path: str, query: Mapping[str, list[str]]) -> None:
+        shown = self.server.shown
+        self._require_cookie()
+        origin = urlsplit(self.headers.get("Origin", ""))
+        if origin.scheme not in ("http", "https") or origin.netloc != self.headers["Host"]:
+            raise _Refused(HTTPStatus.FORBIDDEN, "Another page has sent this form; nothing was changed.")
+        try:
+            shown.said = shown.page.act(dict(parse_qsl(self._body())))
+        except QuorateError as error:
+            hint = f" ({error.hint})" if error.hint else ""
+            title, content = shown.page.show()
+            self._send_page(HTTPStatus.CONFLICT, title, content, Problem(f"Nothing was changed: {error.problem}{hint}"))
+        else:
+            self._send(HTTPStatus.SEE_OTHER, b"", {"Location": "/"})
+
+    def _require_cookie(self) -> None:
+        given = (each.strip().partition("=") for each in self.headers.get("Cookie", "").split(";"))
+        shown = self.server.shown
+        if not any(name == shown.cookie and shown.is_secret(value) for name, _, value in given):
+            raise _Refused(
+                HTTPStatus.FORBIDDEN,
+                "Open the whole address that the command has printed, with the secret at its end. It prints a new one"
+                " whenever it starts.",
+            )
+
+    def _body(self) -> str:
+        given = self.headers.get("Content-Length", "")
+        if not re.fullmatch(r"[0-9]{1,9}", given, re.ASCII) or int(given) > _FORM_BYTES:
+            raise _Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
+        return self.rfile.read(int(given)).decode("utf-8", "replace")
+
+    def _send_page(
+        self, status: HTTPStatus, title: str, content: Markup, said: str = "", more: Mapping[str, str] = {}
+    ) -> None:
+        page = markup.document(title, content, said)
+        self._send(status, page.encode("utf-8", "replace"), {"Content-Security-Policy": markup.POLICY, **more})
+
+    def _send(self, status: HTTPStatus, content: bytes, more: Mapping[str, str]) -> None:
+        self.send_response(status)
+        about = {"Content-Type": "text/html; charset=utf-8", "Content-Length": str(len(content)), "Connection": "close"}
+        for name, value in {**about, **_HEADERS, **more}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content)
+
+
+class _Refused(Exception):
+    def __init__(self, status: HTTPStatus, text: str) -> None:
+        super().__init__(text)
+        self.status, self.text = status, text
+
+
+def _is_ip(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+@contextmanager
+def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
+    """Show a page while the context lasts, log its address, and yield it.
+
+    Args:
+        address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
+
+    Raises:
+        QuorateError: if it is no address, or can't be listened at.
+    """
+    host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
+    try:
+        server = _Server((host, port), shown := _Shown(page, host))
+    except OSError as error:
+        raise RunError(f"the page can't be shown at {address}: {error.strerror}", "--page 8080") from error
+    at = format_address(host, server.server_port)
+    url = f"http://{at}/?token={shown.secret}"
+    log(f"a page for people: {url} (whoever has this address can use it)")
+    if not _is_local(host):
+        log(
+            Problem(
+                f"the page can be reached from other machines, at {at}, and the connection is not encrypted: put a"
+                f" proxy with TLS before it, or use --page {server.server_port} and"
+                f" `ssh -L {server.server_port}:localhost:{server.server_port}` to this machine"
+            )
+        )
+    with in_background(server):
+        yield url
+
+
+def _is_local(host: str) -> bool:
+    return host == "localhost" or (_is_ip(host) and ip_address(host).is_loopback)
+
+
+def required(form: Mapping[str, str], name: str) -> str:
+    """Return a field of a form.
+
+    Raises:
+        RecipeError: if it is missing.
+    """
+    if name not in form:
+        raise RecipeError(f"the form has no `{name}`")
+    return form[name]

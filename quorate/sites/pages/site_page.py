@@ -1,0 +1,179 @@
+"""A site's own live page: what runs here, what waits for a person, what was sent, and what the rules allow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from markupsafe import Markup
+
+from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.files import typed
+from quorate.network.identity import x509
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation.client import COUNTS
+from quorate.sites.pages import markup
+from quorate.sites.pages.alerts import expiry, is_recent, just_now
+from quorate.sites.pages.followed import Events, Followed
+from quorate.sites.pages.server import Page, required
+from quorate.sites.site import rules as rule_files
+from quorate.sites.site.rules import Rules
+from quorate.sites.site.rules_in_words import sentences
+from quorate.sites.site.site import HAS_SENT, Site, Training
+
+_TRAININGS, _REPLIES, _EVENTS = 50, 50, 15  # that are shown
+_NEARLY = 0.9  # of a limit of epsilon
+KINDS = {
+    COUNTS: "numbers of rows by column, before the training",
+    "train": "update of the model",
+    "evaluate": "how well the model fits this site's data",
+    "alone": "how well a model fits that was trained here alone",
+    "keys": "public keys, for secure aggregation",
+    "shares": "encrypted shares of keys, for secure aggregation",
+    "survivors": "consent to the list of sites, for secure aggregation",
+    "sum": "what opens the sum of all updates, and no single one",
+}
+"""What replies contain, by their kind."""
+
+
+@dataclass
+class Sent:
+    """What has left this site for one training.
+
+    Args:
+        round: the last one, from 1.
+        last: when.
+    """
+
+    replies: int = 0
+    bytes: int = 0
+    round: int = 0
+    last: str = ""
+
+
+@dataclass(frozen=True)
+class Budget:
+    """A limit of epsilon, and what is spent of it."""
+
+    name: str
+    limit: float | None
+    spent: float
+
+    @property
+    def left(self) -> float | None:
+        """What is left; None without a limit."""
+        return None if self.limit is None else max(0.0, self.limit - self.spent)
+
+
+def page(site: Site, rules: Path, identity: ClientIdentity, connected: Callable[[], bool]) -> Page:
+    """Return the page of a site.
+
+    Args:
+        rules: their file.
+        connected: returns whether the server answers.
+    """
+    view = _View(site, rules, identity, connected)
+    return Page(view.show, view.act)
+
+
+@dataclass
+class _View:
+    site: Site
+    rules: Path
+    identity: ClientIdentity
+    connected: Callable[[], bool]
+    totals: dict[str, Sent] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.events = Events(self.site.home)
+        self.sent = Followed(self.site.home / "sent.jsonl", _REPLIES, self._count)
+
+    def _count(self, line: dict[str, Any]) -> None:
+        """Add a reply to the totals of its training."""
+        total = self.totals.setdefault(line["training"], Sent())
+        total.replies, total.bytes, total.last = total.replies + 1, total.bytes + line["bytes"], line["time"]
+        if line["kind"] == "train":
+            total.round = line["round"] + 1
+
+    def show(self) -> tuple[str, Markup]:
+        """Return title and content."""
+        trainings, replies, identity = self.site.trainings()[::-1], self.sent.lines(), self.identity
+        names = {each.id: each.name for each in trainings}
+        events, problems = (
+            [each | {"training": names.get(each["training"], "")} for each in lines]
+            for lines in (self.events.lines(), self.events.problems())
+        )
+        invalid, rules = "", None
+        try:
+            rules = rule_files.load(self.rules)
+        except QuorateError as error:
+            invalid = error.problem
+        budgets = self._budgets(rules)
+        alerts = list(dict.fromkeys(self._alerts(trainings, problems, invalid, budgets)))
+        asked = [each for each in trainings if each.state == "asked"][::-1]
+        title = f"{identity.name} in {identity.federation}"
+        return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.rendered(
+            "site.html",
+            identity=identity,
+            connected=self.connected(),
+            alerts=alerts,
+            asked=asked,
+            running=[each for each in trainings if each.state == "training"],
+            accepted=[each for each in trainings if each.state == "accepted"][::-1],
+            trainings=trainings[:_TRAININGS],
+            totals=self.totals,
+            nothing=Sent(),
+            unbounded=sum(each.epsilon is None and each.state in HAS_SENT for each in trainings),
+            replies=[each | {"training": names.get(each["training"], each["training"])} for each in replies],
+            kinds=KINDS,
+            budgets=budgets,
+            rules=[] if rules is None else list(sentences(rules)),
+            rules_file=self.rules,
+            events=events[:_EVENTS],
+            problems=problems,
+            home=typed(self.site.home),
+        )
+
+    def act(self, form: Mapping[str, str]) -> str:
+        """Approve or refuse a training."""
+        what, who = required(form, "do"), form.get("who", "").strip()[:80]
+        if what not in ("approve", "refuse"):
+            raise RecipeError(f"this page can't do {what[:40]!r}")
+        if not who:
+            raise RecipeError("your name is missing; it is kept with the decision")
+        refuses = what == "refuse"
+        training = self.site.decide(
+            required(form, "training"), refuses, form.get("why", "").strip()[:500], f"{who} (on this site's page)"
+        )
+        return f"This site {'does not take part' if refuses else 'takes part'} in the training {training.name}."
+
+    def _budgets(self, rules: Rules | None) -> list[Budget]:
+        spent = self.site.spent()
+        total, year = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
+        return [Budget("in the last 365 days", year, spent.year), Budget("since the beginning", total, spent.total)]
+
+    def _alerts(
+        self,
+        trainings: Sequence[Training],
+        problems: Sequence[Mapping[str, Any]],
+        invalid: str,
+        budgets: Sequence[Budget],
+    ) -> Iterator[str]:
+        """Yield what needs attention, the most urgent first."""
+        if invalid:
+            yield f"The rules are not valid, so no further training begins here: {invalid}"
+        if not self.connected():
+            where = ", ".join(self.identity.addresses)
+            yield f"The server does not answer at {where}. This site tries again by itself; its data are safe."
+        for each in trainings:
+            if each.state == "failed" and is_recent(each.ended):
+                yield f"This site's part in {each.name} has failed: {each.why}"
+        yield from just_now(problems, {each.name: each.started for each in trainings if each.state == "training"})
+        for budget in budgets:
+            if budget.limit is not None and budget.spent >= _NEARLY * budget.limit:
+                left = f"{budget.left:.2g} of {budget.limit:g}"
+                yield f"Of the epsilon that the rules allow {budget.name}, {left} is left."
+        renewal = "ask the federation's operator for a new file, and start this program again with it"
+        yield from expiry("This site's certificate", x509.expires(self.identity.cert), renewal)

@@ -1,0 +1,336 @@
+"""A client that stays connected: it hears of trainings, decides by its site's rules, and takes part, one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from contextlib import ExitStack, suppress
+from datetime import date
+from pathlib import Path
+
+from quorate.core import locks
+from quorate.core.errors import QuorateError, RunError
+from quorate.core.log import Problem
+from quorate.core.settings import FederationSettings
+from quorate.core.version import VERSION
+from quorate.engines.grpc.renewal import while_renewing
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import OutageLog
+from quorate.runs.federation.handshake import Log, log_to_stderr
+from quorate.runs.federation.home import private_home
+from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report
+from quorate.sites.site import rules as rule_files
+from quorate.sites.site import violations, work
+from quorate.sites.site.processes import Processes
+from quorate.sites.site.rules import Rules
+from quorate.sites.site.site import Setup, Site, Training, now
+from quorate.sites.site.work import Place
+
+_PAUSE, _LONGEST = 0.2, 30.0  # seconds before the next attempt to reach the server; they double
+_POLL = 0.5  # seconds between two looks at what a person has decided
+_PRELOADED = (  # what most trainings import, which takes longer than to decide about one
+    *("quorate.programs.federated", "quorate.tasks.table", "quorate.runs.recipe.tables.privacy"),
+    *("quorate.federated.secure_rounds", "quorate.privacy.secure_aggregation.key_holders"),
+    *("quorate.training.optimizers", "dp_accounting.rdp", "dp_accounting.pld.privacy_loss_distribution"),
+)
+_ATTEMPTS = 3  # to take part in a training whose process ends without a result
+_ENDED_EARLY = "the server has ended it early"
+_AGAIN = 60.0  # seconds after which this site looks again at data that it could not use
+_ENDING = 5.0  # seconds for which the end of a training may be on its way, when the server does not offer it any more
+
+
+class Attendant:
+    """Takes part in the trainings of a federation that the site's rules allow.
+
+    Args:
+        bundle: the client's.
+        home: the folder of its state; it outlasts all trainings.
+        data: the site's data folder.
+        rules: the file of its rules; it is read again when it changes.
+        code: the folder of the site's copies of code that may run; None: there are none.
+        log: is called with each event, as a line of text.
+    """
+
+    def __init__(
+        self, bundle: Path, home: Path, data: Path, rules: Path, code: Path | None = None, log: Log = log_to_stderr
+    ) -> None:
+        self._place, self._print = Place(bundle, home, data, code), log
+        self._identity, self.site = ClientIdentity.load(bundle), Site(home)
+        self.connected = False
+        """Whether the server has answered last."""
+        self._rules_path, self._rules_time = rules, 0.0
+        self._rules: Rules | None = None
+        self._open: dict[str, bool] = {}  # by the id of each training that waits or runs: whether it runs
+        self._reasons = dict[str, str]()  # why trainings are over
+        self._checked = dict[str, float]()  # when it was last decided about a training, by the loop's clock
+        self._failures = dict[str, int]()
+        self._changed = asyncio.Event()
+        self._processes = Processes(work.__name__, *_PRELOADED)
+
+    def _log(self, text: str, training: Training | None = None) -> None:
+        self.site.note(text, "" if training is None else training.id)
+        self._print(text if training is None else type(text)(f"{training.name}: {text}"))
+
+    async def run(self) -> None:
+        """Attend until the server rejects this client.
+
+        Raises:
+            QuorateError: if the rules are not valid, or the client is rejected.
+        """
+        self._read_rules()
+        with ExitStack() as held:
+            held.enter_context(private_home(self.site.home))
+            self.site.create()
+            try:
+                held.enter_context(locks.locked(self.site.home / "attending", wait=False))
+            except BlockingIOError as error:
+                raise RunError(
+                    f"another process attends with `{self.site.home}` already", "end that process first"
+                ) from error
+            if last := self.site.last_life():
+                self._log(
+                    Problem(f"started again: the process before has not ended properly; it last worked at {last}")
+                )
+            self.site.show_life()
+            self._note_setup()
+            try:
+                await while_renewing(self._attend(), self._identity, FederationSettings(), self._log)
+            finally:
+                self.site.end_life()
+
+    async def _attend(self) -> None:
+        """Take part in trainings, and report to the server, until one of both fails."""
+        tasks = [asyncio.create_task(each) for each in (self._work(), self._report())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _note_setup(self) -> None:
+        identity, data, rules = self._identity, self._place.data.absolute(), self._rules_path.absolute()
+        self.site.set_up(
+            Setup(
+                client=identity.name,
+                federation=identity.federation,
+                server=identity.addresses,
+                data=str(data),
+                rules=str(rules),
+            )
+        )
+
+    def _read_rules(self) -> Rules | None:
+        """Return the site's rules as they are now; None while their file is not valid.
+
+        Raises:
+            QuorateError: if they are not valid at the start.
+        """
+        with suppress(FileNotFoundError):
+            changed = self._rules_path.stat().st_mtime
+            if changed == self._rules_time:
+                return self._rules
+        try:
+            before, self._rules = self._rules, rule_files.load(self._rules_path)
+            self._rules_time = self._rules_path.stat().st_mtime
+            if before is not None and before != self._rules:
+                self._log("the rules have changed; they hold for each training that has not begun here")
+                self._decide_anew()
+        except QuorateError as error:
+            if not self._rules_time:
+                raise
+            with suppress(FileNotFoundError):
+                self._rules_time = self._rules_path.stat().st_mtime
+            if self._rules is not None:
+                self._log(Problem(f"no further training begins here until the rules are valid: {error.problem}"))
+            self._rules = None
+        return self._rules
+
+    def _decide_anew(self) -> None:
+        for id in self._open:
+            training = self.site.load(id)
+            if training is not None and (training.state in ("asked", "accepted") or training.can_be_checked_again):
+                training.state = "offered"
+                self.site.save(training)
+
+    # The connection
+
+    async def _report(self) -> None:
+        """Tell the server again and again what is decided, and hear of trainings."""
+        connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
+        seen, pause, heard = -1, _PAUSE, asyncio.get_running_loop().time()
+        while True:
+            self.site.show_life()
+            self._changed.clear()
+            asking = asyncio.create_task(connection.report(self._current(seen)))
+            changed = asyncio.create_task(self._changed.wait())
+            try:
+                await asyncio.wait([asking, changed], return_when=asyncio.FIRST_COMPLETED)
+                if not asking.done():  # something has been decided: say it at once
+                    continue
+                notice = asking.result()
+            except Rejected:
+                raise
+            except RunError as error:
+                outages.failed(error.problem, heard, None)
+                if self.connected:
+                    self.site.note(Problem(error.problem))
+                self.connected = False
+                await asyncio.sleep(pause * random.uniform(0.5, 1.0))
+                pause = min(2 * pause, _LONGEST)
+                seen = -1
+                continue
+            finally:
+                for task in (asking, changed):
+                    task.cancel()
+                await asyncio.gather(asking, changed, return_exceptions=True)
+            if not self.connected:
+                self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
+                self.connected = True
+            heard, pause, seen = asyncio.get_running_loop().time(), _PAUSE, notice.revision
+            self._hear(notice)
+
+    def _current(self, seen: int) -> Report:
+        """Return what is decided about the trainings that wait or run."""
+        found = {id: training for id in self._open if (training := self.site.load(id)) is not None}
+        decided = {
+            id: Decision.model_validate({"state": each.state, "why": each.why})
+            for id, each in found.items()
+            if each.state not in ("offered", "cancelled")
+        }
+        return Report(seen=seen, known=tuple(found), decisions=decided, quorate=VERSION)
+
+    def _hear(self, notice: Notice) -> None:
+        """Take note of the trainings that wait or run, and why others are over."""
+        self._reasons |= notice.over
+        for offer in notice.trainings:
+            training = self.site.load(offer.id)
+            if training is None and offer.recipe:
+                self.site.recipe(offer.id).write_text(offer.recipe, encoding="utf-8")
+                training = Training(id=offer.id, name=offer.name, offered=now())
+                self.site.save(training)
+                self._log("offered", training)
+            elif training is not None and offer.id not in self._open and training.can_be_checked_again:
+                training.state = "offered"  # the data or the rules may have changed since
+                self.site.save(training)
+        before, self._open = (
+            self._open,
+            {offer.id: offer.running for offer in notice.trainings if self.site.load(offer.id) is not None},
+        )
+        for training in self.site.trainings():
+            if training.id not in self._open:
+                self._not_offered(training, training.id in before)
+
+    def _not_offered(self, training: Training, before: bool) -> None:
+        """Take note that a training is over, or was cancelled; if it runs here, `_train` does so."""
+        if training.state in ("offered", "asked", "accepted"):
+            training.state, training.why = "cancelled", "the server does not offer it any more"
+        elif training.state == "training" and not before:  # it was over when this process began
+            training.state, training.why, training.ended = "ended", self._why_over(training), now()
+        else:
+            return
+        self.site.save(training)
+        self._log(training.why, training)
+
+    def _why_over(self, training: Training) -> str:
+        """Return why the server has ended a training, if it has said so."""
+        why = self._reasons.get(training.id, "")
+        return f"{_ENDED_EARLY}: {why}" if why else _ENDED_EARLY
+
+    # The work
+
+    async def _work(self) -> None:
+        """Decide about trainings, and take part in them."""
+        said = dict[str, Decision]()
+        while True:
+            if (decisions := self._current(0).decisions) != said:  # also by a person
+                said = decisions
+                self._changed.set()
+            rules = self._read_rules()
+            if rules is not None and (training := self._next(rules)) is not None:
+                if training.state in ("offered", "refused"):
+                    await self._decide(training, rules)
+                else:
+                    await self._train(training, rules)
+            else:
+                await asyncio.sleep(_POLL)
+
+    def _next(self, rules: Rules) -> Training | None:
+        """Return a training that runs and waits for this site, or else one to decide about; None if there is none."""
+        known = [training for id in self._open if (training := self.site.load(id)) is not None]
+        if rules.until is None or date.today() <= rules.until:
+            for each in known:
+                if self._open[each.id] and each.state in ("accepted", "training"):
+                    return each
+        return next((each for each in known if each.state == "offered" or self._may_be_able_now(each)), None)
+
+    def _may_be_able_now(self, training: Training) -> bool:
+        """Return whether what keeps this site from taking part may be over, such as a missing file."""
+        since = asyncio.get_running_loop().time() - self._checked.get(training.id, 0.0)
+        return training.state == "refused" and training.why.startswith(violations.UNABLE) and since > _AGAIN
+
+    async def _decide(self, training: Training, rules: Rules) -> None:
+        before = training.state, training.why
+        self._checked[training.id] = asyncio.get_running_loop().time()
+        if rules.until is not None and date.today() > rules.until:
+            training.state, training.why = "refused", f"`until`: no training begins here after {rules.until}"
+            training.decided, training.decided_by = now(), "rules"
+            self.site.save(training)
+        else:
+            await self._processes.run(work.decide, self._place, training.id, rules)
+        decided = self.site.load(training.id)
+        if decided is None or decided.state == "offered":
+            training.state, training.why = "refused", f"{violations.UNABLE}the recipe can't be checked here"
+            self.site.save(training)
+            decided = training
+        if decided.warning and decided.state != "refused":
+            self._log(Problem(decided.warning), decided)
+        if (decided.state, decided.why) == before:
+            return
+        if decided.state == "refused":
+            self._log(Problem(f"refused: {decided.why}"), decided)
+        elif decided.state == "asked":
+            self._log(Problem(f"waits for you: quorate federation approve {self.site.home} {decided.name}"), decided)
+        else:
+            self._log(f"accepted by {'the rules' if decided.decided_by == 'rules' else decided.decided_by}", decided)
+
+    async def _train(self, training: Training, rules: Rules) -> None:
+        """Take part in a training, until it ends or the server says that it is over."""
+        training.state, training.started = "training", training.started or now()
+        self.site.save(training)
+        self._log("takes part", training)
+        self._changed.set()
+        share = min(1.0, rules.cpu * (os.cpu_count() or 1))  # of the one processor that a training uses
+        process = asyncio.create_task(self._processes.run(work.train, self._place, training.id, rules, share=share))
+        try:
+            while not process.done() and self._open.get(training.id, False):
+                await asyncio.wait([process], timeout=_POLL)
+            await asyncio.wait([process], timeout=_ENDING)  # the end of the training is on its way
+        finally:
+            process.cancel()
+            (status,) = await asyncio.gather(process, return_exceptions=True)
+        ended = self.site.load(training.id) or training
+        if ended.state == "training":
+            self._unfinished(ended, status)
+        elif ended.state == "ended":
+            accuracy = ended.measures.get("accuracy")
+            self._log("ended" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"), ended)
+
+    def _unfinished(self, training: Training, status: object) -> None:
+        """Note that a process has ended without a result: the server has stopped, or the process has crashed."""
+        if training.id not in self._open:
+            training.state, training.why, training.ended = "ended", self._why_over(training), now()
+            self._log(Problem(training.why), training)
+        elif not self._open[training.id]:
+            training.state = "accepted"
+            self._log("the server has interrupted it", training)
+        else:
+            failures = self._failures[training.id] = self._failures.get(training.id, 0) + 1
+            what = f"its process has ended with status {status}"
+            if failures >= _ATTEMPTS:
+                training.state, training.why, training.ended = "failed", f"{what}, {failures} times", now()
+            self._log(Problem(training.why or f"{what}; it begins again"), training)
+        self.site.save(training)

@@ -1,0 +1,142 @@
+"""What in a recipe breaks a site's rules: a sentence for each, which names the rule."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import QuorateError
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
+from quorate.sites.site.rules import Rules
+from quorate.sites.site.site import Spent
+from quorate.tasks.columns import normal
+
+_FILES = ("file", "folder", "test_file", "test_folder")
+"""Settings of a task that name files or folders of the data folder."""
+_COLUMNS = ("target", "column", "path", "owner", "label", "key")
+"""Settings of a task that name columns."""
+
+
+def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
+    """Yield what breaks the rules in a recipe that is not resolved yet, as this would import its code.
+
+    Args:
+        whole: the recipe's tables.
+        code: the folder of the site's copies of code that may run.
+    """
+    task = whole.get("task")
+    name = str(task.get("name", "")) if isinstance(task, Mapping) else ""
+    for place, value in files_outside(whole):
+        yield f"the recipe names a file outside the data folder: {place} = {value[:100]!r}"
+    if isinstance(task, Mapping) and "weights" in task:
+        yield "the recipe begins with parameters from a file, which no rule can allow"
+    if "attack" in whole:
+        yield "the recipe simulates an [attack], which no rule can allow"
+    for place, value in own_code(whole):
+        yield from _code(place, value, rules, code)
+    if ":" not in name and name not in rules.tasks:
+        yield f"`tasks` allows {', '.join(rules.tasks)}, and the recipe's task is `{name}`"
+
+
+def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:
+    """Yield why code of its own, `file.py:part`, must not run."""
+    named = f"{place} = {value[:100]!r}"
+    if not rules.code:
+        yield f"`code` allows none, and the recipe runs code of its own: {named}"
+        return
+    files = [] if code is None else sorted(code.rglob("*.py"))
+    if code is None or code / value.partition(":")[0] not in files:
+        yield f"`code`: this site has no copy of the file in {named}"
+    for path in files:  # as they can import each other
+        if hashlib.sha256(path.read_bytes()).hexdigest() not in rules.code:
+            yield f"`code` does not list the SHA-256 of `{path.name}`"
+
+
+def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
+    """Yield what breaks the rules in a resolved recipe."""
+    task, privacy, program = recipe.tables["task"], recipe.privacy, recipe.program.keywords
+    if not recipe.plan(recipe.workers).federated:
+        yield f"only programs with rounds are possible here, and `{recipe.tables['program']['name']}` has none"
+        return
+    for name in _strings(task, _FILES):
+        if not rules.allows_file(name):
+            yield f"`files` does not allow `{name}`"
+    for name in columns_of(task):
+        if not _allowed(name, rules):
+            yield f"`{'never' if _is_in(name, rules.never) else 'columns'}` does not allow the column `{name}`"
+    purpose = recipe.federation.purpose
+    if rules.purposes and purpose not in rules.purposes:
+        yield f"`purposes` does not include the recipe's, which is {purpose!r}"
+    if rules.secure_aggregation and not privacy.secure_aggregation:
+        yield "`secure_aggregation`: without it, the server could read this site's updates"
+    least = privacy.min_clients if privacy.secure_aggregation else program.get("quorum", program.get("buffer", 1))
+    if least < rules.min_sites:
+        key = "min_clients" if privacy.secure_aggregation else "quorum"
+        yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
+    yield from _epsilon(recipe, rules, spent)
+
+
+def epsilon_of(recipe: Recipe) -> float | None:
+    """Return the epsilon at which a training ends; None if it may be any."""
+    privacy = recipe.privacy
+    has_noise = privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0
+    return privacy.max_epsilon if has_noise else None
+
+
+def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
+    own = epsilon_of(recipe)
+    for name, limit, before in (
+        ("epsilon_total", rules.epsilon_total, 0.0),
+        ("epsilon_year", rules.epsilon_year, spent.before),
+    ):
+        if limit is None:
+            continue
+        if own is None:
+            yield f"`{name} = {limit:g}`, and the recipe has no noise, or no `max_epsilon`"
+        elif own - before > limit:
+            less = f", of which {before:g} is older than a year" if before else ""
+            yield f"`{name} = {limit:g}`, and with this training all may spend {own:g}{less}"
+
+
+def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
+    """Yield what breaks the rules in this site's data.
+
+    Args:
+        people: None if no column tells them apart.
+    """
+    counted, what = (rows, "rows") if people is None else (people, "people")
+    if counted < rules.min_people:
+        yield f"`min_people = {rules.min_people}`, and this site's data have {counted} {what}"
+
+
+def columns_of(task: Mapping[str, Any]) -> list[str]:
+    """Return the columns that a [task] names."""
+    features = task.get("features", ())
+    named = [str(each.get("name", "")) for each in features if isinstance(each, Mapping)]
+    return list(dict.fromkeys([*_strings(task, _COLUMNS), *named]))
+
+
+def _strings(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
+    """Return the texts, alone or in lists, that some settings hold."""
+    values = [task.get(key) for key in keys]
+    return [each for value in values for each in (value if isinstance(value, list | tuple) else [value]) if each]
+
+
+def _is_in(name: str, names: Sequence[str]) -> bool:
+    return normal(name) in map(normal, names)
+
+
+def _allowed(name: str, rules: Rules) -> bool:
+    return not _is_in(name, rules.never) and (not rules.columns or _is_in(name, rules.columns))
+
+
+UNABLE = "this site can't take part: "
+"""What a refusal begins with that no rule demands: it may be over soon."""
+
+
+def why_not(error: QuorateError) -> str:
+    """Return why a site can't take part, though its rules would allow it."""
+    return f"{UNABLE}{error.problem}"

@@ -1,0 +1,78 @@
+"""The folder of a queue: whoever adds a recipe adds a training."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.core.errors import QuorateError
+from quorate.sites.queue.entries import Queue
+
+
+@pytest.fixture
+def queue(tmp_path):
+    held = Queue(tmp_path / "queue")
+    with held.serving():
+        held.refresh()
+    return held
+
+
+def recipe(folder, name="first", text="seed = 1\n"):
+    path = folder / f"{name}.toml"
+    path.write_text(text)
+    return path
+
+
+def test_recipes_in_the_folder_are_trainings(queue):
+    recipe(queue.folder)
+    recipe(queue.folder, "second")
+    assert [(each.name, each.state) for each in queue.refresh()] == [("first", "waiting"), ("second", "waiting")]
+
+
+def test_larger_priorities_come_first_and_what_runs_before_all(queue, tmp_path):
+    for name, priority in (("a", 0), ("b", 2), ("c", 1)):
+        queue.submit(recipe(tmp_path, name), priority=priority)
+    assert [each.name for each in queue.entries()] == ["b", "c", "a"]
+    queue.update("a", state="running")
+    assert [each.name for each in queue.entries()] == ["a", "b", "c"]
+    queue.submit(tmp_path / "c.toml", priority=3)
+    assert [each.name for each in queue.entries()] == ["a", "c", "b"]
+
+
+def test_a_changed_recipe_is_another_training_and_a_deleted_one_is_none(queue):
+    path = recipe(queue.folder)
+    before = queue.refresh()[0].digest
+    path.write_text("seed = 2\n")
+    assert queue.refresh()[0].digest != before
+    path.unlink()
+    assert [(each.state, each.why) for each in queue.refresh()] == [("cancelled", "`first.toml` has been deleted")]
+
+
+def test_what_is_over_can_be_repeated_and_not_cancelled(queue, tmp_path):
+    queue.submit(recipe(tmp_path))
+    assert queue.cancel("first").state == "cancelled"
+    with pytest.raises(QuorateError, match="is over"):
+        queue.cancel("first")
+    with pytest.raises(QuorateError, match="a training `first` already"):
+        queue.submit(tmp_path / "first.toml")
+    assert [queue.repeat("first").name for _ in range(2)] == ["first-2", "first-3"]
+    with pytest.raises(QuorateError, match="did you mean `first-2`"):
+        queue.find("frist-2")
+    (queue.folder / "first.toml").unlink()
+    with pytest.raises(QuorateError, match="the recipe of `first` has been deleted"):
+        queue.repeat("first")
+
+
+def test_two_servers_don_t_share_a_queue(queue):
+    with queue.serving(), pytest.raises(QuorateError, match="another process serves"), queue.serving():
+        pass
+
+
+def test_a_folder_without_a_queue_is_named(tmp_path):
+    with pytest.raises(QuorateError, match="holds no queue"):
+        Queue.open(tmp_path)
+
+
+def test_damage_is_named(queue):
+    (queue.folder / "queue.json").write_text("{")
+    with pytest.raises(QuorateError, match=r"queue\.json` is damaged"):
+        queue.entries()

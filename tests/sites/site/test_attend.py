@@ -1,0 +1,58 @@
+"""What a site decides anew, without a server."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.network.identity import provisioning
+from quorate.sites.protocol import Notice, Offer
+from quorate.sites.site.attend import Attendant
+from quorate.sites.site.site import Training, now
+
+
+@pytest.fixture
+def restarted(tmp_path):
+    """Return a function that starts a site which knows a training, and connects it."""
+    provisioning.init(tmp_path / "net", hosts=["127.0.0.1"])
+    provisioning.invite(tmp_path / "net", "north")
+    (tmp_path / "rules.toml").write_text('tasks = ["table"]\n')
+
+    def start(**facts):
+        bundle = tmp_path / "net" / "invitations" / "north.json"
+        attendant = Attendant(bundle, tmp_path / "home", tmp_path, tmp_path / "rules.toml", log=lambda text: None)
+        attendant.site.create()
+        training = Training(id="0" * 16, name="first", offered=now(), **facts)
+        attendant.site.save(training)
+        attendant._hear(Notice(revision=1, trainings=(Offer(id=training.id, name="first"),)))
+        return attendant
+
+    return start
+
+
+def test_a_persons_refusal_outlasts_a_restart_and_changed_rules(restarted):
+    attendant = restarted(state="refused", decided_by="Ada Kern", why="not now")
+    attendant._decide_anew()
+    (training,) = attendant.site.trainings()
+    assert (training.state, training.why) == ("refused", "not now")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("asked", "cancelled"), ("accepted", "cancelled"), ("training", "training"), ("ended", "ended")],
+)
+def test_what_the_server_has_cancelled_waits_for_nobody(restarted, before, after):
+    attendant = restarted(state=before)
+    attendant._hear(Notice(revision=2))
+    assert [each.state for each in attendant.site.trainings()] == [after]  # `_train` ends what runs here
+
+
+def test_a_training_that_was_over_when_the_site_came_back_does_not_run(restarted):
+    attendant = restarted(state="training", started=now())
+    attendant._open = {}
+    attendant._hear(Notice(revision=2))
+    assert [each.state for each in attendant.site.trainings()] == ["ended"]
+
+
+def test_what_the_rules_refused_is_checked_again_after_a_restart(restarted):
+    attendant = restarted(state="refused", decided_by="rules", why="`files` does not allow `a.csv`")
+    assert [each.state for each in attendant.site.trainings()] == ["offered"]

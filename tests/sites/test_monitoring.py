@@ -1,0 +1,68 @@
+"""What programs that watch a server or a site read."""
+
+from __future__ import annotations
+
+import json
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.sites import monitoring
+from quorate.sites.queue.entries import Queue
+from quorate.sites.site.site import Site, Training, now
+
+prometheus = pytest.importorskip("prometheus_client.parser")
+
+
+def read(watched, path="/metrics"):
+    with monitoring.watched_at("0", watched, lambda text: None) as address, urlopen(address + path) as answer:
+        return answer.read().decode()
+
+
+def values(text):
+    families = prometheus.text_string_to_metric_families(text)
+    return {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
+
+
+@pytest.fixture
+def site(tmp_path):
+    held = Site(tmp_path / "home")
+    held.create()
+    held.save(Training(id="0" * 16, name='a"b\n', state="ended", started=now(), epsilon=2.5))
+    held.note_sent("0" * 16, bytes=700, kind="train", round=0)
+    held.note_sent("0" * 16, bytes=50, kind="train", round=1)
+    return held
+
+
+@pytest.fixture
+def identity(tmp_path):
+    provisioning.init(tmp_path / "net")
+    return ClientIdentity.load(provisioning.invite(tmp_path / "net", "north").bundle)
+
+
+def test_a_site_says_what_was_sent_and_spent(site, identity):
+    found = values(read(monitoring.of_site(site, identity, lambda: True)))
+    assert found["quorate_sent_bytes",] == 750
+    assert found["quorate_epsilon", "all"] == found["quorate_epsilon", "365 days"] == 2.5
+    assert found["quorate_trainings", "ended"] == 1
+
+
+def test_a_site_without_its_server_is_not_well(site, identity):
+    assert json.loads(read(monitoring.of_site(site, identity, lambda: True), "/health")) == {"ok": True, "problem": ""}
+    with pytest.raises(HTTPError) as error:
+        read(monitoring.of_site(site, identity, lambda: False), "/health")
+    assert error.value.code == 503
+    assert json.loads(error.value.read())["problem"] == "the server can't be reached"
+
+
+def test_a_queue_says_who_is_there_and_what_waits(tmp_path):
+    queue = Queue(tmp_path)
+    (tmp_path / "first.toml").write_text("")
+    queue.refresh()
+    queue.save_sites([{"name": "north", "state": "connected", "expires": "2027-01-01T00:00:00+00:00"}])
+    found = values(read(monitoring.of_queue(queue)))
+    assert found["quorate_trainings", "waiting"] == found["quorate_site_connected", "north"] == 1
+    assert found["quorate_certificate_ends_seconds", "north"] == 1798761600
