@@ -36,8 +36,8 @@ MAY_WAIT = (
     "runs/federation/relayed_client.py",
     "runs/federation/relayed_server.py",
     "runs/federation/server.py",
-    "runs/volunteers/client.py",
-    "runs/volunteers/server.py",
+    "volunteers/client.py",
+    "volunteers/server.py",
 )
 MAY_LOOP = (
     "engines/grpc/",
@@ -49,9 +49,9 @@ MAY_LOOP = (
     "sites/queue/",
     "runs/federation/relayed_server.py",
     "runs/federation/server.py",
-    "runs/volunteers/client.py",
-    "runs/volunteers/endpoint.py",
-    "runs/volunteers/server.py",
+    "volunteers/client.py",
+    "volunteers/endpoint.py",
+    "volunteers/server.py",
 )
 MAY_SEED = (
     "core/global_generators.py",

@@ -61,7 +61,7 @@ def serve(
     require_installed()
     from quorate.runs import run as runs
     from quorate.runs import run_folder, workloads
-    from quorate.runs.volunteers import server
+    from quorate.volunteers import server
 
     held = _seconds(hold)
     chosen = runs.load_recipe(recipe, seed, None)
@@ -100,8 +100,8 @@ def join(
 ) -> None:
     """Train a model with others until the training is finished or you press Ctrl-C."""
     require_installed()
-    from quorate.runs.volunteers import client
-    from quorate.runs.volunteers.address import parse
+    from quorate.volunteers import client
+    from quorate.volunteers.address import parse
 
     where = home or Path.home() / ".quorate" / "volunteer"
     settings = client.VolunteerSettings(where, name, recipe, data, _size(disk), threads, connections)

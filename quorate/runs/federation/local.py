@@ -30,7 +30,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 
 _LOCAL = "127.0.0.1"
-_VOLUNTEERS = "quorate.runs.volunteers.server"  # found by name: it stands above `runs`, and resumes its own runs
+_VOLUNTEERS = "quorate.volunteers.server"  # found by name: it stands above `runs`, and resumes its own runs
 _START_SECONDS = 120.0  # at most, until the server listens and its clients are connected
 _POLL_SECONDS = 0.05
 

@@ -33,7 +33,7 @@ def html(document: Mapping[str, Any], command: str) -> str:
     """Return the page.
 
     Args:
-        document: see `quorate.runs.volunteers.credits.document`; all names in it are treated as text.
+        document: see `quorate.volunteers.credits.document`; all names in it are treated as text.
         command: by which volunteers join.
     """
     name, done, rounds = escape(document["name"]), document["round"], document["rounds"]

@@ -30,12 +30,12 @@ from quorate.runs.federation.operators import Ports
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import require_harmless
 from quorate.runs.recorder import Progress
-from quorate.runs.volunteers import https_server, shared_files
-from quorate.runs.volunteers.address import JoinAddress, code_of
-from quorate.runs.volunteers.endpoint import EnrolmentEndpoint, SharedData
-from quorate.runs.volunteers.https_server import Routes
-from quorate.runs.volunteers.places import HOLD
 from quorate.tasks.readers import recorded_files
+from quorate.volunteers import https_server, shared_files
+from quorate.volunteers.address import JoinAddress, code_of
+from quorate.volunteers.endpoint import EnrolmentEndpoint, SharedData
+from quorate.volunteers.https_server import Routes
+from quorate.volunteers.places import HOLD
 
 _LOCAL = "127.0.0.1"
 _WAITING = {"patience": (600.0, 365 * 86_400.0), "gathering": (30.0, 5.0)}

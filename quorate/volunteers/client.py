@@ -33,10 +33,10 @@ from quorate.runs.federation.handshake import Log, log_to_stderr, require_federa
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import require_harmless
-from quorate.runs.volunteers import messages, shared_files
-from quorate.runs.volunteers.address import JoinAddress
-from quorate.runs.volunteers.enrolment_client import EnrolmentClient
 from quorate.training.training import Training
+from quorate.volunteers import messages, shared_files
+from quorate.volunteers.address import JoinAddress
+from quorate.volunteers.enrolment_client import EnrolmentClient
 
 _REPORT_SECONDS = 30.0  # between two lines on the contribution, and on a download
 

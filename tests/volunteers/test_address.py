@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RecipeError
 from quorate.network.identity import x509
-from quorate.runs.volunteers import address
+from quorate.volunteers import address
 
 DIGITS = st.text("0123456789abcdef", min_size=32, max_size=64)
 

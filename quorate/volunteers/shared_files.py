@@ -10,7 +10,7 @@ from typing import BinaryIO
 from quorate.core import units
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import sha256_of
-from quorate.runs.volunteers.messages import DataFile
+from quorate.volunteers.messages import DataFile
 
 _BLOCK = 1 << 20  # bytes
 _RESERVE = 100 << 20  # bytes that a download leaves free on the disk

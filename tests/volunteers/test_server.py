@@ -12,8 +12,8 @@ from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.network.identity import provisioning
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load, parse
-from quorate.runs.volunteers import client, server
-from quorate.runs.volunteers.address import parse as parse_address
+from quorate.volunteers import client, server
+from quorate.volunteers.address import parse as parse_address
 from tests.commands import started
 
 RECIPE = """

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, RunError
-from quorate.runs.volunteers import shared_files
-from quorate.runs.volunteers.messages import DataFile
+from quorate.volunteers import shared_files
+from quorate.volunteers.messages import DataFile
 
 
 def test_only_files_of_the_data_folder_are_offered(tmp_path):

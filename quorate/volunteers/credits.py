@@ -9,7 +9,7 @@ from typing import Any
 
 from quorate.core.jsonl import parsed_lines
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.runs.volunteers.register import Volunteer
+from quorate.volunteers.register import Volunteer
 
 _POINTS = 200  # of the curve, at most
 

@@ -10,10 +10,10 @@ import pytest
 from quorate.core.errors import RunError
 from quorate.engines.grpc.server_storage import StoredReply
 from quorate.network.identity import provisioning, x509
-from quorate.runs.volunteers import credits
-from quorate.runs.volunteers.enrolment import Enroller
-from quorate.runs.volunteers.messages import Enrolment
-from quorate.runs.volunteers.places import VolunteerPlaces
+from quorate.volunteers import credits
+from quorate.volunteers.enrolment import Enroller
+from quorate.volunteers.messages import Enrolment
+from quorate.volunteers.places import VolunteerPlaces
 from tests.engines.federation_lab import ScriptedClient, run
 from tests.engines.grpc.stage import LIKE, TIMEOUT, request, stage
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.runs.volunteers.limits import RateLimit, network_of
+from quorate.volunteers.limits import RateLimit, network_of
 
 
 @given(most=st.integers(1, 4), steps=st.lists(st.tuples(st.integers(0, 40), st.sampled_from("ab")), max_size=40))

@@ -21,11 +21,11 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs.federation.operators import with_registry
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import metrics_path
-from quorate.runs.volunteers import credits, messages, page
-from quorate.runs.volunteers.address import JoinAddress
-from quorate.runs.volunteers.enrolment import Enroller
-from quorate.runs.volunteers.https_server import Answer
-from quorate.runs.volunteers.places import HOLD, VolunteerPlaces
+from quorate.volunteers import credits, messages, page
+from quorate.volunteers.address import JoinAddress
+from quorate.volunteers.enrolment import Enroller
+from quorate.volunteers.https_server import Answer
+from quorate.volunteers.places import HOLD, VolunteerPlaces
 
 _FRESH = 2.0  # seconds for which the page is not made again
 
@@ -61,7 +61,7 @@ class EnrolmentEndpoint:
         where: the run's folder.
         joining: what volunteers type.
         shared: the data that they may download.
-        hold: see `quorate.runs.volunteers.places.HOLD`.
+        hold: see `quorate.volunteers.places.HOLD`.
     """
 
     server: FederationServer

@@ -12,11 +12,11 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.network.identity import provisioning, x509
-from quorate.runs.volunteers import enrolment_client, https_server, messages
-from quorate.runs.volunteers.address import JoinAddress, code_of
-from quorate.runs.volunteers.enrolment import TooMany
-from quorate.runs.volunteers.enrolment_client import EnrolmentClient
-from quorate.runs.volunteers.https_server import Answer, Routes
+from quorate.volunteers import enrolment_client, https_server, messages
+from quorate.volunteers.address import JoinAddress, code_of
+from quorate.volunteers.enrolment import TooMany
+from quorate.volunteers.enrolment_client import EnrolmentClient
+from quorate.volunteers.https_server import Answer, Routes
 from tests.commands import until
 
 OTHER = x509.authority("other", 1).certificate

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from quorate.core.errors import DataError, RunError
 from quorate.network.identity import client_registry, provisioning, x509
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
-from quorate.runs.volunteers import enrolment, register
-from quorate.runs.volunteers.enrolment import MAX_NAME, Enroller, TooMany
-from quorate.runs.volunteers.messages import Enrolment
+from quorate.volunteers import enrolment, register
+from quorate.volunteers.enrolment import MAX_NAME, Enroller, TooMany
+from quorate.volunteers.messages import Enrolment
 
 KEYS = [x509.request() for _ in range(2)]
 

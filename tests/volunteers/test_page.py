@@ -5,7 +5,7 @@ from html.parser import HTMLParser
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.runs.volunteers import page
+from quorate.volunteers import page
 
 
 class _Tags(HTMLParser):

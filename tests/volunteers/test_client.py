@@ -1,6 +1,6 @@
 import time
 
-from quorate.runs.volunteers.client import Contribution
+from quorate.volunteers.client import Contribution
 
 
 def test_a_contribution_names_the_share_of_time_between_the_first_and_the_last_computation(monkeypatch):

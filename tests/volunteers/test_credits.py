@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.engines.grpc.control_plane import ClientStatus
-from quorate.runs.volunteers import credits
-from quorate.runs.volunteers.register import Volunteer
+from quorate.volunteers import credits
+from quorate.volunteers.register import Volunteer
 
 
 def client(number, state="waiting", problem=""):

@@ -16,10 +16,10 @@ from pathlib import Path
 from quorate.core.errors import RunError
 from quorate.network.identity import client_registry, provisioning, x509
 from quorate.network.identity.client_registry import Registry
-from quorate.runs.volunteers.limits import RateLimit
-from quorate.runs.volunteers.messages import MAX_NAME, Certificate, Enrolled, Enrolment, Known
-from quorate.runs.volunteers.places import VolunteerPlaces
-from quorate.runs.volunteers.register import Register, Volunteer
+from quorate.volunteers.limits import RateLimit
+from quorate.volunteers.messages import MAX_NAME, Certificate, Enrolled, Enrolment, Known
+from quorate.volunteers.places import VolunteerPlaces
+from quorate.volunteers.register import Register, Volunteer
 
 PER_HOUR = 20
 """Enrolments of an internet address in an hour."""

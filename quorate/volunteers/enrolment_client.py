@@ -13,9 +13,9 @@ from urllib.parse import quote
 from quorate.core.errors import QuorateError, RunError
 from quorate.network.addresses import format_address
 from quorate.network.identity import x509
-from quorate.runs.volunteers import messages
-from quorate.runs.volunteers.address import JoinAddress
-from quorate.runs.volunteers.messages import MAX_ANSWER, M
+from quorate.volunteers import messages
+from quorate.volunteers.address import JoinAddress
+from quorate.volunteers.messages import MAX_ANSWER, M
 
 T = TypeVar("T")
 _TIMEOUT = 30.0  # seconds without any byte

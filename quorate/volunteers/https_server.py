@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.network.http_server import LimitedServer
-from quorate.runs.volunteers.enrolment import TooMany
-from quorate.runs.volunteers.limits import network_of
-from quorate.runs.volunteers.messages import MAX_REQUEST, Refusal
+from quorate.volunteers.enrolment import TooMany
+from quorate.volunteers.limits import network_of
+from quorate.volunteers.messages import MAX_REQUEST, Refusal
 
 _CONNECTIONS = 256
 _PER_ADDRESS = 32  # connections at a time
