@@ -22,10 +22,10 @@ from torch.nn import functional
 
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.overlap import Overlap
+from quorate.engines.own_loop.overlap_tuning import Tuning, tune
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
-from quorate.engines.processes.overlap_tuning import Tuning, tune
-from quorate.engines.processes.training_loop import DistributedLoop
 from quorate.exchange.codecs import Codec
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange

@@ -34,8 +34,8 @@ from figures import HERE, figure, run
 from torch import nn
 
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.exchange import Exchange

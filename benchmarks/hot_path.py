@@ -29,8 +29,8 @@ from torch import nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
 from quorate.engines.processes.process_group import group
 from quorate.exchange.exchange import Exchange
 

@@ -20,8 +20,8 @@ import torch
 from figures import figure, quartiles, run
 from torch import nn
 
+from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
 from quorate.engines.processes.process_group import group
 
 MODELS = {

@@ -25,9 +25,9 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "examples" / "projects"))
 import images
 
 from quorate.core.prng import Rand
-from quorate.engines.processes.overlap import Overlap
+from quorate.engines.own_loop.overlap import Overlap
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.process_group import group
-from quorate.engines.processes.training_loop import DistributedLoop
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks import Task
 from quorate.tasks.partitions.iid import iid

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from quorate.api import resume as resume
     from quorate.api import simulate as simulate
     from quorate.api import sweep as sweep
-    from quorate.engines.processes.ddp_hook import ddp_hook as ddp_hook
-    from quorate.engines.processes.distributed import distributed as distributed
-    from quorate.engines.processes.distributed import split_batches as split_batches
-    from quorate.engines.processes.overlap import Overlap as Overlap
-    from quorate.engines.processes.training_loop import Driven as Driven
+    from quorate.engines.own_loop.ddp_hook import ddp_hook as ddp_hook
+    from quorate.engines.own_loop.distributed import distributed as distributed
+    from quorate.engines.own_loop.distributed import split_batches as split_batches
+    from quorate.engines.own_loop.overlap import Overlap as Overlap
+    from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start
 

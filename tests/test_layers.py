@@ -57,7 +57,7 @@ MAY_SEED = (
     "core/global_generators.py",
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
-    "engines/processes/distributed.py",
+    "engines/own_loop/distributed.py",
 )
 
 

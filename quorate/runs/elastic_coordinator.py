@@ -36,8 +36,8 @@ from quorate.core import locks
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import typed
 from quorate.core.jsonl import read_lines
-from quorate.engines.elastic.links import explanation
 from quorate.engines.elastic.membership import Coordinator
+from quorate.engines.processes.links import explanation
 from quorate.runs import run_folder
 from quorate.runs.recorder import Progress
 

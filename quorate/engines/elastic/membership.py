@@ -23,8 +23,8 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core.errors import RunError
-from quorate.engines.elastic.links import Endpoint, Links, require_valid
 from quorate.engines.elastic.store_client import REPLY_TIMEOUT, Unreachable, connect, duration, with_timeout
+from quorate.engines.processes.links import Endpoint, Links, require_valid
 
 HEARTBEAT_INTERVAL = 0.1  # seconds
 LEASE = 0.5  # seconds after an acknowledged heartbeat in which a member may continue without another

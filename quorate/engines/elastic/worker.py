@@ -26,11 +26,11 @@ from torch.distributed.distributed_c10d import PrefixStore
 from quorate.core.errors import RunError
 from quorate.engines import Recorder
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, sending_heartbeats
-from quorate.engines.elastic.links import BrokenLink, Endpoint, largest_group, require_valid
 from quorate.engines.elastic.membership import HEARTBEAT_INTERVAL, Epoch, Membership, QuorumLost
 from quorate.engines.elastic.node import CommittedState, DataCursor, ElasticNode, EpochEnded, remap_trace
 from quorate.engines.elastic.state_transfer import synchronize_state
 from quorate.engines.elastic.store_client import Unreachable, duration
+from quorate.engines.processes.links import BrokenLink, Endpoint, largest_group, require_valid
 from quorate.engines.processes.sockets import GroupSockets, connected_sockets
 from quorate.engines.trace import Trace
 

@@ -11,7 +11,7 @@ import time
 from torch.distributed.distributed_c10d import Store
 
 from quorate.core.errors import RunError
-from quorate.engines.elastic.links import Endpoint, Links
+from quorate.engines.processes.links import Endpoint, Links
 
 _ATTEMPTS = 3  # of two seconds each, since networks lose packets
 _POLL = 0.02  # seconds between two reads of the store

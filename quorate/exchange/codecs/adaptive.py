@@ -82,7 +82,7 @@ class Adaptive(Plain):
     def _unresolved(self) -> NoReturn:
         raise RunError(
             "`adaptive` is a placeholder for a codec: `quorate run` chooses one, or, in your own training loop,"
-            " `quorate.engines.processes.overlap_tuning`",
+            " `quorate.engines.own_loop.overlap_tuning`",
             "put the chosen codec in its place, e.g. ErrorFeedback(SampledK(0.01))",
         )
 

@@ -17,12 +17,13 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
-from quorate.engines.elastic import links, worker
+from quorate.engines.elastic import worker
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView
 from quorate.engines.elastic.membership import Coordinator, Epoch, Member
 from quorate.engines.elastic.node import EpochEnded, nothing_committed
 from quorate.engines.elastic.store_client import Unreachable
 from quorate.engines.elastic.worker import ElasticWorker, Settings
+from quorate.engines.processes import links
 from quorate.runs import elastic_coordinator, run_folder
 from tests.commands import kill, output_of, result, started, until
 from tests.engines.elastic import tally

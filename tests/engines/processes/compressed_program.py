@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from quorate import ddp_hook
 from quorate.core.errors import QuorateError, RunError
+from quorate.engines.own_loop.overlap import Overlap
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
 from quorate.engines.processes.process_group import group
-from quorate.engines.processes.training_loop import DistributedLoop
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.power_sgd import PowerSgd

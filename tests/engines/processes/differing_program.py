@@ -6,7 +6,7 @@ import pytest
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.processes.overlap import broadcast_model
+from quorate.engines.own_loop.overlap import broadcast_model
 from quorate.engines.processes.process_group import group
 from quorate.engines.processes.same_on_all import require_same
 

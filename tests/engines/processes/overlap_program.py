@@ -10,11 +10,11 @@ import torch.distributed as dist
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.processes.ddp_hook import ddp_hook
+from quorate.engines.own_loop.ddp_hook import ddp_hook
+from quorate.engines.own_loop.overlap import Overlap
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
 from quorate.engines.processes.process_group import group
-from quorate.engines.processes.training_loop import DistributedLoop
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies.ring import ring
 from quorate.programs.gossip import gossip

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
-from quorate.engines.elastic import links
+from quorate.engines.processes import links
 from quorate.engines.processes.connection_test import require_connections
 
 

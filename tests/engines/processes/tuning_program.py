@@ -7,10 +7,10 @@ import time
 import torch
 from torch import nn
 
+from quorate.engines.own_loop.overlap import Overlap
+from quorate.engines.own_loop.overlap_tuning import Tuning, tune
 from quorate.engines.processes.link_benchmark import gather_numbers, maximum, measure_link
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import Overlap
-from quorate.engines.processes.overlap_tuning import Tuning, tune
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codec_choice import LinkModel
 from quorate.exchange.codecs.error_feedback import ErrorFeedback

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Incompatible
-from quorate.engines.processes.overlap import overlapping_exchange
+from quorate.engines.own_loop.overlap import overlapping_exchange
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.collectives.auto import auto
 from quorate.exchange.collectives.ring import ring

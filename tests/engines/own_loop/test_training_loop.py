@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.processes.training_loop import DistributedLoop, Driven
+from quorate.engines.own_loop.training_loop import DistributedLoop, Driven
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.forked import as_torchrun
 

@@ -6,7 +6,7 @@ import runpy
 import pytest
 import torch
 
-from quorate.engines.processes.distributed import split_batches
+from quorate.engines.own_loop.distributed import split_batches
 from tests.forked import as_torchrun
 
 SCRIPT = """

@@ -20,9 +20,9 @@ from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 from quorate.core import registry
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
+from quorate.engines.own_loop.overlap import bucket_layout, join_state, overlapping_exchange, split_state
 from quorate.engines.processes.coroutines import StartedCoroutine, interleave
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import bucket_layout, join_state, overlapping_exchange, split_state
 from quorate.exchange.codecs import Codec, CollectiveCodec, State
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.collectives.direct import direct

@@ -23,8 +23,8 @@ from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.overlap import broadcast_model, bucket_layout
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.overlap import broadcast_model, bucket_layout
 from quorate.exchange.exchange import Exchange
 from quorate.training.gradient import Batch
 

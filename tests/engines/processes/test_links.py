@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from torch.distributed import HashStore
 
-from quorate.engines.elastic import links
-from quorate.engines.elastic.links import BrokenLink, Endpoint, Links, largest_group, require_valid
+from quorate.engines.processes import links
+from quorate.engines.processes.links import BrokenLink, Endpoint, Links, largest_group, require_valid
 
 
 @pytest.fixture

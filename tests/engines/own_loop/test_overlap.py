@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
 from quorate.core.trees import flatten
+from quorate.engines.own_loop.overlap import bucket_layout, join_state, split_state
 from quorate.engines.processes.one_machine import VARIABLE
-from quorate.engines.processes.overlap import bucket_layout, join_state, split_state
 from tests.forked import as_torchrun
 from tests.tiny import randn
 

@@ -16,8 +16,8 @@ import torch
 from quorate.core import units
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.overlap import Bucket, Overlap
 from quorate.engines.processes.link_benchmark import gather_numbers, measure_link
-from quorate.engines.processes.overlap import Bucket, Overlap
 from quorate.exchange import bucket_schedule
 from quorate.exchange.bucket_schedule import BucketPlan, StepProfile
 from quorate.exchange.codec_candidates import LADDER, codec_of, measured_cost

@@ -22,8 +22,8 @@ from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import leaves, map_tree
+from quorate.engines.own_loop.grad_scalers import has_grad_scaler
 from quorate.engines.processes.coroutines import StartedCoroutine, Work, interleave
-from quorate.engines.processes.grad_scalers import has_grad_scaler
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import name_of

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 import quorate
-from quorate.engines.processes import ddp_hook as module
+from quorate.engines.own_loop import ddp_hook as module
 from tests.forked import as_torchrun
 
 

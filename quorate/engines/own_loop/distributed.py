@@ -18,11 +18,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from quorate.core import registry
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import under_torchrun
-from quorate.engines.processes.ddp_hook import codec_of
+from quorate.engines.own_loop.ddp_hook import codec_of
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.engines.processes.same_on_all import require_same
-from quorate.engines.processes.training_loop import DistributedLoop
 from quorate.exchange.exchange import Exchange
 from quorate.training.sync_periods.every import every
 

@@ -1,0 +1,1 @@
+"""Distributed training in the user's own loop: `distributed`, `ddp_hook` and `Overlap`."""
