@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from quorate.engines.own_loop.distributed import distributed as distributed
     from quorate.engines.own_loop.distributed import split_batches as split_batches
     from quorate.engines.own_loop.overlap import Overlap as Overlap
+    from quorate.engines.own_loop.overlap_tuning import Tuning as Tuning
     from quorate.engines.own_loop.training_loop import Driven as Driven
+    from quorate.engines.processes.process_group import group as group
+    from quorate.exchange.exchange import Exchange as Exchange
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start
 
@@ -36,19 +39,22 @@ __version__ = VERSION
 
 _PUBLIC = {
     "Data": "tasks",
-    "Driven": "engines.processes.training_loop",
-    "Overlap": "engines.processes.overlap",
+    "Driven": "engines.own_loop.training_loop",
+    "Exchange": "exchange.exchange",
+    "Overlap": "engines.own_loop.overlap",
     "Run": "runs.result",
     "Task": "tasks",
-    "compare": "runs.api",
-    "ddp_hook": "engines.processes.ddp_hook",
-    "distributed": "engines.processes.distributed",
-    "load": "runs.api",
-    "resume": "runs.api",
+    "Tuning": "engines.own_loop.overlap_tuning",
+    "compare": "api",
+    "ddp_hook": "engines.own_loop.ddp_hook",
+    "distributed": "engines.own_loop.distributed",
+    "group": "engines.processes.process_group",
+    "load": "api",
+    "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
-    "simulate": "runs.api",
-    "split_batches": "engines.processes.distributed",
-    "sweep": "runs.api",
+    "simulate": "api",
+    "split_batches": "engines.own_loop.distributed",
+    "sweep": "api",
 }
 """What users need, and where it is; it is imported when it is first used, as torch takes seconds."""
 

@@ -10,10 +10,28 @@ from pathlib import Path
 import pytest
 
 import quorate
+from quorate.core.moved import moved
 
 ROOT = Path(quorate.__file__).parent
 TREES = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
+MAY_LOOP = (
+    "network/",
+    "engines/grpc/",
+    "runs/federation/client.py",
+    "runs/federation/common_task.py",
+    "runs/federation/local.py",
+    "runs/federation/operators.py",
+    "runs/federation/relayed_server.py",
+    "runs/federation/server.py",
+    "sites/protocol.py",
+    "sites/queue/",
+    "sites/site/",
+    "volunteers/client.py",
+    "volunteers/endpoint.py",
+    "volunteers/server.py",
+)
 MAY_WAIT = (
+    *MAY_LOOP,
     "programs/",
     "engines/",
     "exchange/collectives/",
@@ -26,32 +44,8 @@ MAY_WAIT = (
     "federated/client_manager.py",
     "federated/remote_evaluation.py",
     "federated/secure_rounds.py",
-    "sites/site/",
-    "runs/federation/client.py",
-    "runs/federation/common_task.py",
-    "runs/federation/local.py",
-    "runs/federation/operators.py",
-    "sites/queue/",
-    "serving/private/federation.py",
     "runs/federation/relayed_client.py",
-    "runs/federation/relayed_server.py",
-    "runs/federation/server.py",
-    "volunteers/client.py",
-    "volunteers/server.py",
-)
-MAY_LOOP = (
-    "engines/grpc/",
-    "sites/site/",
-    "runs/federation/client.py",
-    "runs/federation/common_task.py",
-    "runs/federation/local.py",
-    "runs/federation/operators.py",
-    "sites/queue/",
-    "runs/federation/relayed_server.py",
-    "runs/federation/server.py",
-    "volunteers/client.py",
-    "volunteers/endpoint.py",
-    "volunteers/server.py",
+    "serving/private/federation.py",
 )
 MAY_SEED = (
     "core/global_generators.py",
@@ -187,10 +181,8 @@ def test_torch_is_seeded_where_the_model_is_built_and_run_only():
     assert [file for file, tree in TREES.items() if names(tree) & seeding and file not in MAY_SEED] == []
 
 
-@pytest.mark.parametrize("file", TREES)
-def test_every_module_says_what_it_is(file):
-    if file != "__main__.py":
-        assert (ast.get_docstring(TREES[file]) or "").strip()
+def test_every_module_has_a_docstring():
+    assert [file for file, tree in TREES.items() if file != "__main__.py" and not ast.get_docstring(tree)] == []
 
 
 def test_nothing_is_unpickled_or_evaluated():
@@ -209,30 +201,37 @@ def test_nothing_is_unpickled_or_evaluated():
     assert allowing == []
 
 
+APPLICATIONS = ("serving", "studies", "sites", "volunteers")
 ORDER = (
-    "core",
-    "tasks",
-    "training",
-    "exchange",
-    "privacy",
-    "federated",
-    "attacks",
-    "programs",
-    "proofs",
-    "engines",
-    "runs",
-    "cli",
+    *("core", "tasks", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
+    *("network", "engines", "runs", *APPLICATIONS, "api", "cli"),
 )
+"""The top of the package: each entry may import only those before it."""
+
+
+def imports_between_folders() -> set[tuple[str, str, str]]:
+    """Return (file, its top folder, the imported top folder) for the imports of the package."""
+    return {
+        (file, own, module.split(".")[1])
+        for file, tree in TREES.items()
+        if (own := Path(file).parts[0].removesuffix(".py")) in ORDER
+        for module in imported(tree)
+        if module.startswith("quorate.") and module.split(".")[1] in ORDER
+    }
 
 
 def test_folders_import_only_those_before_them():
-    found = {
-        (file, module.split(".")[1])
-        for file, tree in TREES.items()
-        for module in imported(tree)
-        if "/" in file and module.startswith("quorate.") and module.split(".")[1] in ORDER
-    }
-    assert [(file, to) for file, to in found if ORDER.index(to) > ORDER.index(file.split("/")[0])] == []
+    assert [(file, to) for file, own, to in imports_between_folders() if ORDER.index(to) > ORDER.index(own)] == []
+
+
+def test_applications_do_not_import_one_another():
+    found = imports_between_folders()
+    assert [(file, to) for file, own, to in found if own != to and {own, to} <= set(APPLICATIONS)] == []
+
+
+def test_the_package_imports_no_module_by_an_old_path():
+    found = {(file, module) for file, tree in TREES.items() for module in imported(tree)}
+    assert sorted(each for each in found if each[1].startswith("quorate.") and moved(each[1])) == []
 
 
 def test_no_module_imports_itself_by_way_of_others():
@@ -261,36 +260,23 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
-    assert len(entries) <= 15
+    assert len(entries) <= 21
     assert {name for name in entries if "." not in name} <= set(ORDER)
 
 
 FEATURES = (
-    *(
-        "attacks",
-        "federated",
-        "privacy",
-        "proofs",
-        "programs.cuts",
-        "programs.private_prediction",
-        "programs.schedules",
-    ),
-    *("tasks.embeddings", "tasks.language", "tasks.vertical", "training.divided_training", "training.elastic_sampler"),
-    *(
-        "training.embedding_training",
-        "training.party_parts",
-        "engines.elastic",
-        "engines.federated_simulator",
-        "engines.generation",
-    ),
-    *("engines.flower", "engines.grpc", "engines.serving", "engines.simulator.membership_epochs"),
-    *("runs.advice", "runs.attack_matrix", "runs.divided_resizing", "runs.elastic_coordinator"),
-    *("runs.elastic_simulation", "runs.elastic_worker", "runs.federation", "runs.flower", "runs.layer_division"),
-    *("runs.language", "runs.leakage", "runs.model_parts", "runs.pipelines", "runs.placement", "runs.privacy_audit"),
-    *("runs.privacy_ledger", "runs.private_prediction", "runs.proofs"),
-    *("runs.recipe.readers", "runs.report.federation", "runs.report.leakage"),
-    *("runs.report.privacy_audit", "runs.report.rounds", "runs.serving"),
-    "runs.volunteers",
+    *("attacks", "federated", "privacy", "proofs", "network", "studies", "sites", "volunteers"),
+    *("serving.endpoint", "serving.generation", "serving.language", "serving.placement", "serving.private"),
+    "serving.tiers",
+    *("programs.cuts", "programs.private_prediction", "programs.schedules"),
+    *("tasks.embeddings", "tasks.language", "tasks.vertical"),
+    *("training.divided_training", "training.elastic_sampler", "training.embedding_training", "training.party_parts"),
+    *("engines.elastic", "engines.federated_simulator", "engines.flower", "engines.grpc"),
+    "engines.simulator.membership_epochs",
+    *("runs.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),
+    *("runs.federation", "runs.flower", "runs.layer_division", "runs.model_parts", "runs.pipelines"),
+    *("runs.privacy_ledger", "runs.proofs", "runs.recipe.readers", "runs.recipe.untrusted_recipe"),
+    *("runs.report.federation", "runs.report.rounds"),
 )
 """Modules of single features, below `quorate`."""
 COMPONENTS = (
