@@ -1,4 +1,4 @@
-"""What 0.2 promised to callers still holds: arguments of functions, members of classes, options and keys of recipes."""
+"""What releases promised to callers still holds: arguments, members of classes, options and keys of recipes."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ import pytest
 
 from tests.released import inventory
 
-RELEASE = Path(__file__).parent / "v0_2"
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("v*/members.txt"))
 HOW = "see `Old names keep working` in CONTRIBUTING.md"
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+    pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name),
+]
 
 
 def is_renamed(called: Callable[..., Any], argument: str) -> bool:
@@ -74,10 +77,10 @@ def problems(line: str) -> Iterator[str]:
             yield from (f"`{path}.{member}` {problem}" for problem in broken(method, given))
 
 
-def lost(file: str, today: Iterable[str]) -> Iterator[str]:
+def lost(file: Path, today: Iterable[str]) -> Iterator[str]:
     """Yield what the lines `NAME: WORDS` of the release's list have, and today's have not."""
     accepted = {name: words.split() for name, _, words in (line.partition(":") for line in today)}
-    for line in (RELEASE / file).read_text().splitlines():
+    for line in file.read_text().splitlines():
         name, _, words = line.partition(":")
         if name not in accepted:
             yield f"`{name}` is gone"
@@ -88,18 +91,18 @@ def lost(file: str, today: Iterable[str]) -> Iterator[str]:
 
 def require_nothing(lines: Iterable[str], hint: str) -> None:
     found = list(lines)
-    assert not found, "\n".join(["programs and files of release 0.2 break:", *found, f"hint: {hint}"])
+    assert not found, "\n".join(["programs and files of this release break:", *found, f"hint: {hint}"])
 
 
-def test_functions_and_classes_accept_the_calls_of_0_2():
-    released = (RELEASE / "members.txt").read_text().splitlines()
+def test_functions_and_classes_accept_the_calls_of_a_release(release):
+    released = (release / "members.txt").read_text().splitlines()
     require_nothing((each for line in released for each in problems(line)), HOW)
 
 
-def test_commands_have_the_arguments_and_options_of_0_2():
+def test_commands_have_the_arguments_and_options_of_a_release(release):
     hint = "keep it as a hidden option: `typer.Option(hidden=True)`; `=` marks those that take a value"
-    require_nothing(lost("commands.txt", inventory.commands()), hint)
+    require_nothing(lost(release / "commands.txt", inventory.commands()), hint)
 
 
-def test_recipes_accept_the_tables_parts_and_keys_of_0_2():
-    require_nothing(lost("recipe_keys.txt", inventory.recipe_keys()), HOW)
+def test_recipes_accept_the_tables_parts_and_keys_of_a_release(release):
+    require_nothing(lost(release / "recipe_keys.txt", inventory.recipe_keys()), HOW)
