@@ -1,14 +1,71 @@
-"""Metrics files: lines of JSON, one for each recorded step, and the same numbers as TensorBoard events."""
+"""Files of JSON lines: appending, reading, and the metrics of a run.
+
+A crash or a full disk can leave a torn last line. It never hides or damages the lines that are appended after it.
+"""
 
 from __future__ import annotations
 
 import json
+import warnings
+from collections.abc import Iterable, Mapping
 from math import isfinite
 from os import SEEK_END
 from pathlib import Path
 from typing import Any
 
+from quorate.core.errors import QuorateWarning
 from quorate.core.files import to_json, write_atomically
+
+
+def append_line(path: Path, text: str, *, drop_torn: bool = False) -> None:
+    """Append the JSON text of an object as a line of its own. The file is created if it is missing.
+
+    Args:
+        drop_torn: remove a torn last line, so that strict readers accept the file. Needs a single writer.
+    """
+    with path.open("a+b") as file:
+        file.seek(max(file.tell() - 1, 0))
+        separator = b"" if file.read(1) in (b"\n", b"") else b"\n"
+        if separator and drop_torn:
+            file.seek(0)
+            last = file.read().rpartition(b"\n")[2]
+            if _parse(last.decode(errors="replace")) is None:
+                file.truncate(file.tell() - len(last))
+                separator = b""
+        file.write(separator + text.encode() + b"\n")
+
+
+def write_lines(path: Path, lines: Iterable[Mapping[str, Any]]) -> None:
+    """Replace a file of JSON lines atomically."""
+    write_atomically(path, "".join(to_json(line) + "\n" for line in lines).encode())
+
+
+def read_lines(path: Path, *, warn: bool = True) -> list[dict[str, Any]]:
+    """Return the objects in a file of JSON lines; [] if it is missing. Torn and invalid lines are skipped.
+
+    Args:
+        warn: warn of skipped lines, except for a last one without a newline, which may still be being written.
+    """
+    texts = path.read_bytes().decode(errors="replace").split("\n") if path.exists() else []
+    lines = [_parse(text) for text in texts]
+    damaged = [number for number, text in enumerate(texts[:-1], 1) if lines[number - 1] is None and text.strip()]
+    if damaged and warn:
+        more = f", and {len(damaged) - 1} more" if len(damaged) > 1 else ""
+        warnings.warn(QuorateWarning(f"`{path}` is damaged: skipped line {damaged[0]}{more}"), stacklevel=2)
+    return [line for line in lines if line is not None]
+
+
+def parsed_lines(text: str) -> list[dict[str, Any]]:
+    """Return the objects in a text of JSON lines. Torn and invalid lines are skipped."""
+    return [line for line in map(_parse, text.split("\n")) if line is not None]  # `splitlines` would split at U+2028
+
+
+def _parse(text: str) -> dict[str, Any] | None:
+    try:
+        value = json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+    return value if isinstance(value, dict) else None
 
 
 class Metrics:
@@ -22,12 +79,11 @@ class Metrics:
 
     def __init__(self, path: Path, events: Path | None, after: int) -> None:
         kept = [line for line in read_lines(path) if line["step"] <= after]
-        texts = [to_json(line) + "\n" for line in kept]
-        write_atomically(path, "".join(texts).encode())
+        write_lines(path, kept)
         self._file = path.open("a")
         self._last: tuple[int, int, dict[str, Any]] | None = None
         if kept:
-            self._last = kept[-1]["step"], len("".join(texts[:-1])), kept[-1]
+            self._last = kept[-1]["step"], self._file.tell() - len(to_json(kept[-1]) + "\n"), kept[-1]
         self._events = None
         if events is not None:
             from quorate.core.tensorboard_events import TensorBoardEvents
@@ -60,19 +116,3 @@ class Metrics:
         self._file.close()
         if self._events is not None:
             self._events.close()
-
-
-def read_lines(path: Path) -> list[dict[str, Any]]:
-    """Return the lines of a file of JSON lines, without a last one that is incomplete."""
-    return parsed_lines(path.read_text()) if path.exists() else []
-
-
-def parsed_lines(text: str) -> list[dict[str, Any]]:
-    """Return the values of a text of JSON lines, up to the first one that is not valid."""
-    lines = []
-    for line in text.splitlines():
-        try:
-            lines.append(json.loads(line))
-        except ValueError:
-            break
-    return lines

@@ -21,8 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import Metrics, read_lines
+from quorate.core.jsonl import Metrics, read_lines, write_lines
 from quorate.core.prng import StepContext
 
 
@@ -127,8 +126,7 @@ def merge(folder: Path) -> None:
         for line in read_lines(path):
             read = {int(rank): math.inf if score is None else score for rank, score in line["scores"].items()}
             _keep_highest(whole.setdefault(line["step"], {}), read)
-    lines = [to_json(_line(step, whole[step])) + "\n" for step in sorted(whole)]
-    write_atomically(folder / "suspects.jsonl", "".join(lines).encode())
+    write_lines(folder / "suspects.jsonl", (_line(step, whole[step]) for step in sorted(whole)))
     for path in parts:
         path.unlink()
 

@@ -22,8 +22,8 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import read_lines
+from quorate.core.files import to_json
+from quorate.core.jsonl import append_line, read_lines, write_lines
 from quorate.core.trees import Tree, leaf
 from quorate.federated import Reply
 
@@ -45,8 +45,7 @@ class RoundLog:
     def __init__(self, folder: Path | None = None, after: int = 0, publish: Publish | None = None) -> None:
         self._path, self._publish = None if folder is None else folder / FILE, publish
         if self._path is not None:
-            kept = [line for line in read_lines(self._path) if line["round"] <= after]
-            write_atomically(self._path, "".join(to_json(line) + "\n" for line in kept).encode())
+            write_lines(self._path, [line for line in read_lines(self._path) if line["round"] <= after])
         self._begin()
 
     def _begin(self) -> None:
@@ -125,8 +124,7 @@ class RoundLog:
             "bytes_down": self._down,
         }
         if self._path is not None:
-            with self._path.open("a") as file:
-                file.write(to_json(line) + "\n")
+            append_line(self._path, to_json(line))
         self._begin()
 
 

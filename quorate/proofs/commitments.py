@@ -18,6 +18,7 @@ from torch import Tensor
 from quorate.core.digests import digest_of, digest_of_json
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import write_atomically
+from quorate.core.jsonl import append_line
 from quorate.federated import Reply
 from quorate.proofs.merkle import Merkle, leaf, root_by
 
@@ -203,8 +204,7 @@ class Commitments:
             root=Merkle([each.leaf for each in replies]).root.hex(),
             replies=replies,
         )
-        with self._path.open("a") as file:
-            file.write(f"{commitment.model_dump_json()}\n")
+        append_line(self._path, commitment.model_dump_json(), drop_torn=True)
         self._previous, self._model = commitment.head.digest, commitment.after
 
 

@@ -35,7 +35,7 @@ from typing import Any
 from quorate.core import locks
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import typed
-from quorate.core.jsonl import read_lines
+from quorate.core.jsonl import append_line, read_lines
 from quorate.engines.elastic.membership import Coordinator
 from quorate.engines.processes.links import explanation
 from quorate.runs import run_folder
@@ -201,8 +201,7 @@ class _Workers:
             self.read += 1
             event = json.loads(store.get(f"event/{self.read}"))
             if self._relevant(event):
-                with (self.where / "events.jsonl").open("a") as file:
-                    file.write(json.dumps(event | {"time": time.time()}) + "\n")
+                append_line(self.where / "events.jsonl", json.dumps(event | {"time": time.time()}))
         if self.options.progress is not None and store.check(["step"]):
             self.options.progress(int(store.get("step")), {})
 

@@ -16,8 +16,8 @@ from quorate.core import checkpoint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import read_lines
+from quorate.core.files import to_json
+from quorate.core.jsonl import append_line, read_lines, write_lines
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
@@ -346,11 +346,9 @@ def _changes(event: Mapping[str, Any]) -> str:
 
 
 def _append(where: Path, event: Mapping[str, Any]) -> None:
-    with (where / "events.jsonl").open("a") as file:
-        file.write(to_json(event) + "\n")
+    append_line(where / "events.jsonl", to_json(event))
 
 
 def _write(where: Path, events: list[dict[str, Any]]) -> None:
-    text = "".join(to_json(each) + "\n" for each in events)
-    if text or (where / "events.jsonl").exists():
-        write_atomically(where / "events.jsonl", text.encode())
+    if events or (where / "events.jsonl").exists():
+        write_lines(where / "events.jsonl", events)

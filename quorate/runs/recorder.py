@@ -28,8 +28,7 @@ from torch import Tensor
 from quorate.core import checkpoint, state_names
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import Metrics, read_lines
+from quorate.core.jsonl import Metrics, read_lines, write_lines
 from quorate.core.layout import Layout, PartOfModel
 from quorate.core.settings import RecordSettings
 from quorate.core.trees import Tree
@@ -404,6 +403,6 @@ def merge(folder: Path, size: int) -> None:
         line["ranks"] = len(present)
         line["bytes"] = sum(each["bytes"] for each in last)
         line["train_loss"] = sum(losses) / len(losses) if losses else None
-    write_atomically(metrics_path(folder, 0), "".join(to_json(line) + "\n" for line in lines).encode())
+    write_lines(metrics_path(folder, 0), lines)
     for rank in range(1, size):
         metrics_path(folder, rank).unlink(missing_ok=True)

@@ -85,7 +85,7 @@ class RecordedMetrics:
                 lines = file.read().splitlines(keepends=True)
             lines = lines if complete else lines[:-1]  # the last one may still be changed
             self._offset += sum(map(len, lines))
-            for line in parsed_lines(b"".join(lines).decode()):
+            for line in parsed_lines(b"".join(lines).decode(errors="replace")):
                 if isinstance(line.get("train_loss"), float):
                     self._losses.append((line["step"], line["train_loss"]))
                 self.accuracy = line.get("accuracy", self.accuracy)

@@ -1,8 +1,12 @@
 from __future__ import annotations
 
+import json
+import random
+
 import pytest
 
-from quorate.core.jsonl import Metrics, read_lines
+from quorate.core.errors import QuorateWarning
+from quorate.core.jsonl import Metrics, append_line, parsed_lines, read_lines, write_lines
 
 
 @pytest.fixture
@@ -58,3 +62,40 @@ def test_an_incomplete_last_line_is_skipped(tmp_path):
     assert read_lines(tmp_path / "none") == []
     (tmp_path / "a").write_text('{"step": 1}\n{"step"')
     assert read_lines(tmp_path / "a") == [{"step": 1}]
+
+
+@pytest.mark.parametrize("drop_torn", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_file_that_is_cut_at_any_byte_keeps_its_whole_lines_and_all_later_ones(tmp_path, seed, drop_torn):
+    rng, path = random.Random(seed), tmp_path / "a.jsonl"
+    letters = 'a{}"\\\n\r\x85\xe4\u2028\u2029\U0001f600'
+    values = [{"n": {"n": n}, "text": "".join(rng.choices(letters, k=rng.randrange(12)))} for n in range(6)]
+    texts = [json.dumps(value, ensure_ascii=False) for value in values]
+    content = "".join(f"{text}\n" for text in texts[:4]).encode()
+    ends = [place for place, byte in enumerate(content) if byte == ord("\n")]
+    for cut in range(len(content) + 1):
+        whole = sum(end <= cut for end in ends)
+        path.write_bytes(content[:cut])
+        assert read_lines(path) == values[:whole]
+        for text in texts[4:]:
+            append_line(path, text, drop_torn=drop_torn)
+        assert read_lines(path, warn=False) == values[:whole] + values[4:]
+        if drop_torn:
+            assert path.read_bytes() == "".join(f"{text}\n" for text in texts[:whole] + texts[4:]).encode()
+        else:
+            assert path.read_bytes().startswith(content[:cut])
+
+
+@pytest.mark.parametrize("damaged", [b'{"a": "\xc3', b"\0\0\0", b"7", b"null", b"[1]", b"[" * 100_000], ids=range(6))
+def test_damaged_lines_are_skipped_with_a_warning(tmp_path, damaged):
+    content = b"\n".join([b'{"a": 1}', b"", damaged, b"{}\r", damaged, b'{"a": 2}', damaged])
+    (tmp_path / "a").write_bytes(content)
+    with pytest.warns(QuorateWarning, match="is damaged: skipped line 3, and 1 more"):
+        assert read_lines(tmp_path / "a") == [{"a": 1}, {}, {"a": 2}]
+    assert parsed_lines(content.decode(errors="replace")) == [{"a": 1}, {}, {"a": 2}]
+
+
+def test_lines_are_written_as_they_are_given(tmp_path):
+    write_lines(tmp_path / "a", [{"a": float("nan")}, {"b": "\xe4"}])
+    append_line(tmp_path / "a", '{"c":NaN}')
+    assert (tmp_path / "a").read_bytes() == b'{"a": null}\n{"b": "\\u00e4"}\n{"c":NaN}\n'

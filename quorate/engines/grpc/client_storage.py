@@ -10,6 +10,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from quorate.core.jsonl import append_line
 from quorate.core.trees import Tree, flatten
 from quorate.engines.grpc.broadcast import ChunkCache
 from quorate.engines.grpc.protocol import ReplyHeader
@@ -90,8 +91,9 @@ class ClientStore:
         """Replace the client's memory by that after the stored reply."""
         if self._next_memory.exists():
             if self._commitment.exists():  # after a crash, the line may be written twice
-                with self._commitments.open("ab") as file:
-                    file.write(self._commitment.read_bytes())
+                text = self._commitment.read_text("utf-8", "replace").removesuffix("\n")
+                if text:  # a power failure can leave the file empty
+                    append_line(self._commitments, text, drop_torn=True)
             os.replace(self._next_memory, self._memory)
         self.drop_reply()
 

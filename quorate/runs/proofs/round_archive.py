@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from quorate.core.errors import RunError
+from quorate.core.jsonl import append_line
 from quorate.core.messages import Message, Ragged, size_in_bytes
 from quorate.core.trees import Tree, branch, leaf
 from quorate.federated import InMemoryReply, Reply
@@ -52,12 +53,7 @@ def client_log_writer(run: Path, how: str, clients: Client) -> Callable[[Reply],
     if how == "none":
         return lambda reply: None
     names, path = update_names(clients), run / CLIENT_FILE
-
-    def write(reply: Reply) -> None:
-        with path.open("a") as file:
-            file.write(f"{accepted_reply(reply, names).model_dump_json()}\n")
-
-    return write
+    return lambda reply: append_line(path, accepted_reply(reply, names).model_dump_json(), drop_torn=True)
 
 
 def update_names(clients: Client) -> list[str]:

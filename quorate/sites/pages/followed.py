@@ -34,10 +34,9 @@ class Followed:
                     file.seek(self._read)
                     complete = file.read().rpartition(b"\n")
                 self._read += len(complete[0]) + len(complete[1])
-                for text in complete[0].decode("utf-8", "replace").split("\n"):  # a broken line hides no others
-                    for line in parsed_lines(text):
-                        self._each(line)
-                        self._last.append(line)
+                for line in parsed_lines(complete[0].decode(errors="replace")):
+                    self._each(line)
+                    self._last.append(line)
             return list(self._last)[::-1]
 
 

@@ -26,7 +26,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from quorate.core import locks
 from quorate.core.errors import DataError, RecipeError, RunError, suggestion
 from quorate.core.files import parsed_toml, read_text, to_json, write_atomically
-from quorate.core.jsonl import read_lines
+from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 
 T = TypeVar("T")
@@ -199,8 +199,7 @@ class Queue:
     def note(self, text: str, training: str = "") -> None:
         """Add a line to the events."""
         line = {"time": now(), "training": training, "text": str(text), "problem": isinstance(text, Problem)}
-        with (self.folder / "events.jsonl").open("a", encoding="utf-8") as file:
-            file.write(json.dumps(line) + "\n")
+        append_line(self.folder / "events.jsonl", json.dumps(line))
 
     def events(self) -> Sequence[dict[str, Any]]:
         """Return what happened, the oldest first."""

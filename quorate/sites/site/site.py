@@ -17,7 +17,6 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from os import SEEK_END
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import RecipeError
 from quorate.core.files import write_atomically
-from quorate.core.jsonl import parsed_lines
+from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 
 HINT = "correct the rules or the data; this site looks at them again each minute"
@@ -219,19 +218,19 @@ class Site:
     def note(self, text: str, training: str = "") -> None:
         """Add a line to the events."""
         line = {"time": now(), "training": training, "text": str(text), "problem": isinstance(text, Problem)}
-        self._append("events.jsonl", line)
+        append_line(self.home / "events.jsonl", json.dumps(line))
 
     def note_sent(self, training: str, **facts: Any) -> None:
         """Add a reply to the list of what has left this site."""
-        self._append("sent.jsonl", {"time": now(), "training": training, **facts})
+        append_line(self.home / "sent.jsonl", json.dumps({"time": now(), "training": training, **facts}))
 
     def events(self) -> Sequence[dict[str, Any]]:
         """Return what happened, the oldest first."""
-        return self._lines("events.jsonl")
+        return read_lines(self.home / "events.jsonl")
 
     def sent(self) -> Sequence[dict[str, Any]]:
         """Return what has left this site, the oldest first."""
-        return self._lines("sent.jsonl")
+        return read_lines(self.home / "sent.jsonl")
 
     def sent_in(self, id: str) -> bool:
         """Return whether something of a training has left this site."""
@@ -255,19 +254,6 @@ class Site:
         """Return when a process has worked last that has not ended as it should; "" if there is none."""
         path = self.home / "alive"
         return path.read_text() if path.exists() else ""
-
-    def _append(self, name: str, line: dict[str, Any]) -> None:
-        with (self.home / name).open("a+b") as file:
-            if file.tell():
-                file.seek(-1, SEEK_END)
-            broken = file.read(1) not in (b"\n", b"")  # by a full disk, or a crash
-            file.write((b"\n" if broken else b"") + json.dumps(line).encode() + b"\n")
-
-    def _lines(self, name: str) -> list[dict[str, Any]]:
-        """Return the lines of a file; a broken one hides no others."""
-        path = self.home / name
-        texts = path.read_text(encoding="utf-8", errors="replace").split("\n") if path.exists() else []
-        return [line for text in texts for line in parsed_lines(text)]
 
     def spent(self, without: str = "") -> Spent:
         """Return what the trainings so far may have spent.

@@ -11,7 +11,7 @@ import torch
 
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
-from quorate.core.jsonl import read_lines
+from quorate.core.jsonl import append_line, read_lines
 from quorate.core.version import VERSION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.advice.trial import Curve, Point
@@ -31,7 +31,7 @@ class CurveStore:
 
     def __init__(self, folder: Path) -> None:
         self.folder, self._curves = folder, dict[str, Curve]()
-        for line in read_lines(folder / _FILE):
+        for line in read_lines(folder / _FILE, warn=False):
             try:
                 self._curves[line["key"]] = _curve(line)
             except (LookupError, TypeError, ValueError) as error:
@@ -64,8 +64,7 @@ class CurveStore:
         line = {"key": key, "complete": curve.complete, "points": points}
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            with (self.folder / _FILE).open("a") as file:
-                file.write(to_json(line) + "\n")
+            append_line(self.folder / _FILE, to_json(line))
         except OSError as error:
             raise RunError(f"can't write to `{self.folder}`: {error.strerror}", "start in a folder of yours") from error
 

@@ -40,3 +40,11 @@ def test_a_damaged_reply_is_dropped(tmp_path):
     store.content.write_bytes(b"0" * 16)
     assert store.reply() is None
     assert store.memory() == {}
+
+
+def test_a_record_that_a_crash_has_torn_is_written_again_on_a_line_of_its_own(tmp_path):
+    store, header = stored(tmp_path, 5.0)
+    store.save_reply(header, Blob({"update": (torch.full((4,), 5.0),)}, 8), {}, '{"round":2}')
+    (tmp_path / "said.jsonl").write_text('{"round":1}\n{"rou')
+    store.reply_accepted()
+    assert (tmp_path / "said.jsonl").read_text() == '{"round":1}\n{"round":2}\n'

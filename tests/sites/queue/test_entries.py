@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.sites.queue.entries import Queue
 
 
@@ -76,3 +76,13 @@ def test_damage_is_named(queue):
     (queue.folder / "queue.json").write_text("{")
     with pytest.raises(QuorateError, match=r"queue\.json` is damaged"):
         queue.entries()
+
+
+def test_a_torn_line_hides_no_later_event(queue):
+    queue.note("before")
+    with (queue.folder / "events.jsonl").open("a") as file:
+        file.write('{"time": "20')
+    for text in ("one", "two", "three"):
+        queue.note(text)
+    with pytest.warns(QuorateWarning, match="events.jsonl"):
+        assert [each["text"] for each in queue.events()][-4:] == ["before", "one", "two", "three"]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from quorate.core.errors import QuorateWarning
 from quorate.sites.site.site import Setup, Site, Training
 
 
@@ -12,7 +15,8 @@ def test_a_line_that_a_full_disk_has_cut_off_hides_no_others(tmp_path):
         file.write('{"time": "2026-')
     site.note_sent("b", bytes=2)
     site.note_sent("c", bytes=3)
-    assert [each["training"] for each in site.sent()] == ["a", "b", "c"]
+    with pytest.warns(QuorateWarning, match="sent.jsonl` is damaged: skipped line 2"):
+        assert [each["training"] for each in site.sent()] == ["a", "b", "c"]
 
 
 def test_a_home_of_an_earlier_version_has_no_setup(tmp_path):

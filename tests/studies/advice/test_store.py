@@ -30,3 +30,10 @@ def test_a_damaged_store_is_refused_with_what_to_do(tmp_path):
     with pytest.raises(RunError, match="is damaged") as error:
         CurveStore(tmp_path)
     assert error.value.hint == f"rm -r {tmp_path}"
+
+
+def test_a_curve_after_a_torn_line_is_found_again(tmp_path):
+    recipe = load(write_recipe(tmp_path))
+    (tmp_path / "curves.jsonl").write_text('{"key": "cut sho')
+    CurveStore(tmp_path).add(recipe, CURVE)
+    assert CurveStore(tmp_path).get(recipe) == CURVE
