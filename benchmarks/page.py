@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from figures import HERE, RESULTS
+from benchmarks.support.paths import RESULTS, ROOT, find_scripts
 
-PAGE = HERE.parent / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs" / "benchmarks.md"
 TOPICS: Mapping[str, Sequence[str]] = {
     "Slow links": (
         "pairs",
@@ -63,9 +63,10 @@ TOPICS: Mapping[str, Sequence[str]] = {
 _BEGINNING = """\
 # Benchmarks
 
-Each section answers one question, with a script of `benchmarks/`. `make bench` runs all of them in a quick form, and
-prints which figures reach what is asked of them. Full runs store their figures in `benchmarks/results/`, from which
-this page is made.
+Each section answers one question, with a script of `benchmarks/`, which has a folder for each topic. Run the command
+below a table in the repository's root. `make bench` runs all scripts in a quick form, and prints which figures reach
+what is asked of them. Full runs store their figures in `benchmarks/results/`, from which `python -m benchmarks.page`
+makes this page.
 
 Ratios are medians of alternating runs; brackets hold the lower and upper quartile. Shaped networks are network
 namespaces of one machine, and need root. Where a caption names no machine, it is: {machine}.
@@ -96,7 +97,7 @@ def _section(name: str, runs: Iterable[Mapping[str, Any]], usual: str) -> str:
     tables = [f"{text}\n{_caption(run, usual)}\n" for run in runs if (text := _tables(run))]
     if not tables:
         return ""
-    question, reading = _described(HERE / f"{name}.py")
+    question, reading = _described(find_scripts()[name])
     return "\n".join([f"### {question}\n", *tables, *([f"{reading}\n"] if reading else [])])
 
 

@@ -1,7 +1,7 @@
 """Run every benchmark, one after the other, and print one table of what is met.
 
 `make bench` runs the quick forms, each of at most a minute on an idle machine. Names choose some:
-`benchmarks/run_all.py --quick overlap simulator`. Without `--quick`, full runs take hours.
+`python -m benchmarks.run_all --quick overlap simulator`. Without `--quick`, full runs take hours.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from figures import HERE, data_folder
 from rich.console import Console
 from rich.table import Table
+
+from benchmarks.support.figures import data_folder
+from benchmarks.support.paths import ROOT, find_scripts, python_command
 
 LIMIT = 180.0  # seconds of a quick run
 _LAST_LINES = 4
@@ -45,7 +47,7 @@ class Outcome(NamedTuple):
 
 def benchmarks() -> dict[str, Path]:
     """Return all benchmarks by name: the scripts whose last statement is `run(main)`."""
-    return {path.stem: path for path in sorted(HERE.glob("*.py")) if _is_benchmark(path)}
+    return {name: path for name, path in find_scripts().items() if _is_benchmark(path)}
 
 
 def _is_benchmark(path: Path) -> bool:
@@ -55,13 +57,13 @@ def _is_benchmark(path: Path) -> bool:
 
 def outcome(path: Path, quick: bool) -> Outcome:
     """Run a benchmark."""
-    command = [sys.executable, str(path), *(["--quick"] if quick else [])]
+    command = [*python_command(path), *(["--quick"] if quick else [])]
     data = data_folder()
     environment = os.environ | ({} if data is None else {"QUORATE_DATA": str(data)})
     began = time.perf_counter()
     with tempfile.TemporaryFile("w+") as printed, tempfile.TemporaryFile("w+") as errors:
         process = subprocess.Popen(
-            command, env=environment, stdout=printed, stderr=errors, cwd=HERE.parent, start_new_session=True
+            command, env=environment, stdout=printed, stderr=errors, cwd=ROOT, start_new_session=True
         )
         try:
             status = process.wait(LIMIT if quick else None)

@@ -1,8 +1,8 @@
 """Do recipes and interrupted runs give the same parameters as at an earlier commit?
 
-    python benchmarks/same_results.py 29c536c                          # all; needs QUORATE_DATA, takes an hour
-    python benchmarks/same_results.py 29c536c --divide 10 federated/   # recipes with this path, a tenth of the steps
-    python benchmarks/same_results.py 29c536c --resume                 # interrupted runs only: two minutes
+    python -m benchmarks.same_results 29c536c                          # all; needs QUORATE_DATA, takes an hour
+    python -m benchmarks.same_results 29c536c --divide 10 federated/   # recipes with this path, a tenth of the steps
+    python -m benchmarks.same_results 29c536c --resume                 # interrupted runs only: two minutes
 
 Compared are HEAD and the other commit, by default the one before it, bit by bit. Each run has one core. Runs of the
 other commit that are killed on each engine are resumed by both. `--quick` runs three recipes for a tenth of the steps.
@@ -21,9 +21,9 @@ import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from commits import Checkout, checkout
-from figures import figure, machine, run
-from killed_runs import resumed
+from benchmarks.support.commits import Checkout, checkout
+from benchmarks.support.figures import figure, machine, run
+from benchmarks.support.killed_runs import resumed
 
 QUICK = ("first_run", "compressed/top_k", "federated/fed_avg.")
 KEPT = Path(tempfile.gettempdir()) / f"quorate-digests-{os.getuid()}"

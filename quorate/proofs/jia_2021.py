@@ -2,7 +2,7 @@
 
 Source: Jia et al., "Proof-of-learning: definitions and practice", IEEE S&P 2021, algorithm 2, with the defaults of the
 authors' program. It trusts the worker's samples, their order and all settings, and the verified updates are
-predictable; `benchmarks/forgeries.py` shows the consequences. Use `quorate.proofs.verification` instead.
+predictable; `benchmarks/proofs/forgeries.py` shows the consequences. Use `quorate.proofs.verification` instead.
 """
 
 from __future__ import annotations

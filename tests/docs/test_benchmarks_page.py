@@ -1,24 +1,102 @@
-"""docs/benchmarks.md is made from the stored results of the benchmarks."""
+"""docs/benchmarks.md is made from the stored results, and the files and modules that benchmarks name exist."""
 
-import subprocess
-import sys
+import ast
+import json
+import re
+import shlex
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+import pytest
+
+from benchmarks import before_after, page, run_all
+from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
+
+SCRIPTS = find_scripts()
+TEXTS = {path: path.read_text() for path in BENCHMARKS.rglob("*.py")}
+
+
+def is_module(name: str) -> bool:
+    path = ROOT / name.replace(".", "/")
+    return path.is_dir() or path.with_suffix(".py").is_file()
 
 
 def test_the_page_is_made_from_the_stored_results():
-    command = "import page; print(page.page() == page.PAGE.read_text())"
-    made = subprocess.run(
-        [sys.executable, "-c", command], cwd=ROOT / "benchmarks", capture_output=True, text=True, check=True
-    )
-    assert made.stdout.strip() == "True", "renew it: python benchmarks/page.py"
+    is_current = page.page() == page.PAGE.read_text()
+    assert is_current, "renew it: python -m benchmarks.page"
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
-    command = "import run_all; print(*run_all.benchmarks())"
-    found = subprocess.run(
-        [sys.executable, "-c", command], cwd=ROOT / "benchmarks", capture_output=True, text=True, check=True
-    ).stdout.split()
-    stored = {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")}
-    assert stored <= set(found)
+    assert {path.stem for path in RESULTS.glob("*.json")} <= set(run_all.benchmarks())
+
+
+def test_no_two_scripts_have_the_same_name():
+    assert set(SCRIPTS.values()) == {path for path in TEXTS if path.stem != "__init__"}
+
+
+def test_each_topic_of_the_page_has_its_own_folder():
+    folders = [{SCRIPTS[name].parent for name in names} for names in page.TOPICS.values()]
+    assert [len(each) for each in folders] == [1] * len(folders)
+    assert len(set().union(*folders)) == len(folders)
+
+
+def test_stored_commands_run_the_benchmark_whose_results_they_are():
+    for path in RESULTS.glob("*.json"):
+        for run in json.loads(path.read_text()):
+            assert shlex.split(run["command"])[:3] == ["python", "-m", module_name(SCRIPTS[path.stem])]
+
+
+def test_paths_and_modules_that_are_named_exist():
+    patterns = (
+        "*.md",
+        "docs/**/*.md",
+        "examples/**/*.md",
+        "recipes/**/*.toml",
+        "quorate/**/*.py",
+        "benchmarks/*/*.toml",
+    )
+    others = {path: path.read_text() for pattern in patterns for path in ROOT.glob(pattern)}
+    missing = []
+    for path, text in (TEXTS | others).items():
+        if path.name != "CHANGELOG.md" and "benchmarks" in text:
+            files = re.findall(r"\bbenchmarks/[\w/]+\.(?:py|toml)\b", text)
+            modules = re.findall(r"(?:-m |from |\")(benchmarks(?:\.\w+)+)[\s:`]", text)
+            missing += [(path.name, each) for each in files if not (ROOT / each).is_file()]
+            missing += [(path.name, each) for each in modules if not is_module(each)]
+    assert missing == []
+
+
+def test_files_that_scripts_open_beside_themselves_exist():
+    named = [path.with_name(name) for path, text in TEXTS.items() for name in re.findall(r'HERE / "(.+?)"', text)]
+    named += [
+        path.with_name(name) for path, text in TEXTS.items() for name in re.findall(r'__\)\.with_name\("(.+?)"', text)
+    ]
+    named += [PEERS / name for text in TEXTS.values() for name in re.findall(r'PEERS / "(.+?)"', text)]
+    assert named
+    assert [path for path in named if not path.exists()] == []
+
+
+def test_scripts_import_one_another_by_their_full_names():
+    nodes = [node for text in TEXTS.values() for node in ast.walk(ast.parse(text))]
+    imported = {each.name for node in nodes if isinstance(node, ast.Import) for each in node.names}
+    imported |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
+    assert imported & set(SCRIPTS) == set()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("layout", ["one folder", "folders by topic", "today's scripts"])
+def test_an_earlier_commit_is_measured_with_its_own_package(tmp_path: Path, monkeypatch, layout):
+    old, today = tmp_path / "old", tmp_path / "today"
+    script = "import json, quorate; print(json.dumps({{'figure': '{}', 'value': quorate.AGE}}))"
+    files = {old / "quorate/__init__.py": "AGE = 3", today / "quorate/__init__.py": "AGE = 0"}
+    files |= {today / "benchmarks/__init__.py": "", today / "benchmarks/topic/age.py": script.format("new")}
+    if layout == "folders by topic":
+        files |= {old / "benchmarks/__init__.py": "", old / "benchmarks/other/age.py": script.format("old")}
+    else:
+        files |= {old / "benchmarks/age.py": script.format("old")}
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    if layout == "today's scripts":
+        monkeypatch.setattr(before_after, "BENCHMARKS", today / "benchmarks")
+        before_after.link_todays_scripts(old)
+    assert before_after.figures_of(old, "age", []) == {"new" if layout == "today's scripts" else "old": 3}

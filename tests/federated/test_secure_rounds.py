@@ -1,4 +1,7 @@
-"""Secure aggregation while clients come and go; `benchmarks/random_events.py` does the same with real processes."""
+"""Secure aggregation while clients come and go.
+
+`benchmarks/federations/random_events.py` does the same with real processes.
+"""
 
 from __future__ import annotations
 

@@ -196,7 +196,10 @@ def test_no_request_is_too_small_for_batch_normalisation(tmp_path, cluster):
 
 
 def test_the_ready_recipe_and_its_benchmark_differ_in_the_workers_only():
-    ours, steady = load(RECIPES / "volunteers.toml"), load(RECIPES.parent / "benchmarks" / "volunteers" / "steady.toml")
+    ours, steady = (
+        load(RECIPES / "volunteers.toml"),
+        load(RECIPES.parent / "benchmarks" / "federations" / "steady.toml"),
+    )
     for table in ("task", "optimizer", "learning_rate"):
         assert ours.tables[table] == steady.tables[table]
     assert (ours.seed, ours.steps) == (steady.seed, steady.steps)

@@ -3,7 +3,7 @@
 The way depends on the model, the optimizer and the shapes only, so that equal runs have equal bits. Clients of an MLP
 are trained side by side: for few steps in low-rank form (`low_rank_mlp`), else with fused updates (`fused_mlp`). Their
 results equal those of one client after another, as all other models are trained (`one_by_one`), up to rounding.
-`benchmarks/backward_passes.py` compares the ways with `torch.vmap`.
+`benchmarks/federations/backward_passes.py` compares the ways with `torch.vmap`.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ GLOO = Transport(
 )
 """gloo 2.13 over TCP and Ethernet, as measured between network namespaces of 10 Mbit/s to 1 Gbit/s.
 
-See benchmarks/fidelity.py and benchmarks/collectives.py.
+See benchmarks/simulator/fidelity.py and benchmarks/slow_links/collectives.py.
 """
 TRANSPORTS = {"ideal": IDEAL, "gloo": GLOO}
 """By their names in the description of a cluster."""

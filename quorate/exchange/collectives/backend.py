@@ -22,6 +22,6 @@ def backend(node: Node, tensor: Tensor, scale: float = 1.0) -> Awaitable[Tensor]
 def on_gloo(n: int, bytes: float, latency: float, rate: float) -> float:
     """Return the seconds of gloo's ring: each receiver first requests its message, which makes two latencies per hop.
 
-    Up to 8 bytes are one chunk, which all request at the start. Measured: `benchmarks/collectives.py`.
+    Up to 8 bytes are one chunk, which all request at the start. Measured: `benchmarks/slow_links/collectives.py`.
     """
     return 2 * (n - 1) * ((1 if bytes <= 8 else 2) * latency + bytes / n / rate)

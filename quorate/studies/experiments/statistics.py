@@ -2,7 +2,7 @@
 
 A percentile bootstrap of 3 to 5 values holds the true mean in 69 to 85 % of cases. Student's t at 97 % holds it in 97 %
 if values are normal, and still in 91 % if they are as skewed as an exponential distribution
-(`benchmarks/comparisons.py` measures this).
+(`benchmarks/accuracy/comparisons.py` measures this).
 
 Measures such as an accuracy are rounded, so that a few values can be equal by chance. Their deviation is taken for at
 least that of rounding.

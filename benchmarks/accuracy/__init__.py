@@ -1,0 +1,1 @@
+"""The accuracy that training methods reach, and published results that recipes reproduce."""

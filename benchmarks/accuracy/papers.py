@@ -1,0 +1,199 @@
+"""Which published results do the recipes in `recipes/papers/` reproduce?
+
+The recipes of FedAvg, SCAFFOLD and ByzFL are run with several seeds; `--only fedavg` runs those of one paper, and
+`--only` none. What `fedavg_table.py`, `periods.py` and `draco_table.py` have compared with these papers is taken from
+their stored results. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
+with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
+
+Reading: brackets hold the interval of the mean over all seeds; where there are none, it is one run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support.paths import RESULTS, ROOT
+from quorate.runs.recipe.given import source_of
+from quorate.studies.experiments.experiment import Options, Row, outcomes_of
+from quorate.studies.experiments.measure import Measure, wanted
+from quorate.studies.experiments.statistics import interval
+from quorate.studies.experiments.variants import Variant
+
+RECIPES = ROOT / "recipes" / "papers"
+
+
+@dataclass(frozen=True)
+class Result:
+    """A published figure that recipes reproduce.
+
+    Args:
+        row: what it is.
+        published: as the table shows it.
+        differs: how our data and sizes differ.
+        recipes: one; or two, whose difference it is.
+        metric, target: see `wanted`.
+    """
+
+    row: str
+    published: str
+    differs: str
+    recipes: tuple[str, ...]
+    metric: str | None = None
+    target: str | None = None
+
+
+@dataclass(frozen=True)
+class Stored:
+    """A published figure that another benchmark has compared.
+
+    Args:
+        benchmark: whose results are stored.
+        figures: their names there; several are those of several seeds.
+    """
+
+    row: str
+    published: str
+    differs: str
+    benchmark: str
+    figures: tuple[str, ...]
+
+
+RATE = "one learning rate, not the best of many"
+BYZFL = "2NN, not a CNN; Dirichlet(0.5); 200 steps, not 800; one attack"
+LOSS = "{}: loss of ADPSGD over constant period, median of seeds"
+SPEED = "cifar10, {} Gbit/s, ratio {}: speed-up over every step"
+TIMES = "fc, reversed, {} Byzantine: {} to 88 %, times as fast as the geometric median"
+PAPERS: dict[str, Sequence[Result]] = {
+    "fedavg": [
+        Result("FedAvg, IID: rounds to 97 %", "87", RATE, ("fedavg_2017_fed_avg",), "steps", "accuracy=0.97"),
+    ],
+    "scaffold": [
+        Result(
+            "SCAFFOLD: accuracy, less FedAvg's",
+            "1.4 points",
+            "MNIST, not EMNIST; Dirichlet(0.1), not 10 % similar; 30 rounds, not 1,000",
+            ("scaffold_2020_scaffold", "scaffold_2020_fed_avg"),
+        ),
+    ],
+    "byzfl": [
+        Result(f"ByzFL, {name}: accuracy", "a colour", BYZFL, (f"byzfl_2025_{name.replace(' ', '_')}",))
+        for name in ("trimmed mean", "geometric median", "mean")
+    ],
+}
+STORED = [
+    Stored(
+        "FedAvg, two digits each: rounds to 97 %",
+        "664",
+        RATE,
+        "fedavg_table",
+        ("2NN, two digits each, E = 1: fewest rounds",),
+    ),
+    Stored("FedAvg, CNN, IID: rounds to 99 %", "34", RATE, "fedavg_table", ("CNN, IID, E = 1: fewest rounds",)),
+    *(
+        Stored(f"ADPSGD, {label}: loss over a constant period's", "below 1", differs, "periods", (LOSS.format(name),))
+        for name, label, differs in (
+            ("cifar10", "CIFAR-10", "ResNet of 8 layers, not GoogLeNet; a fifth of the images"),
+            ("mnist", "MNIST", "2NN, not GoogLeNet on CIFAR-10"),
+        )
+    ),
+    *(
+        Stored(
+            f"ADPSGD, {link} Gbit/s: speed over averaging every step",
+            f"{published}x",
+            "simulated, with the ratio of communication to computation that the published figure implies",
+            "periods",
+            (SPEED.format(link, ratio),),
+        )
+        for link, ratio, published in ((100, 0.32, 1.27), (10, 1.26, 1.95))
+    ),
+    *(
+        Stored(
+            f"DRACO, {code}, {f} of 45 Byzantine: speed over the geometric median",
+            f"{published}x",
+            "simulated; a geometric median that takes a tenth of the time",
+            "draco_table",
+            (TIMES.format(f, code),),
+        )
+        for code, f, published in (
+            ("repetition", 1, 4.1),
+            ("repetition", 5, 3.1),
+            ("cyclic", 1, 3.7),
+            ("cyclic", 5, 2.7),
+        )
+    ),
+]
+MISSING = {
+    "DRACO's cyclic code is no faster than the geometric median": "the published median took ten times as long, and the"
+    " code sends twice as many bytes",
+    "FedAvg's CNN where clients have two digits each": "350 rounds take an hour of one core",
+    "FedAvg on CIFAR-10 and Shakespeare, SCAFFOLD on EMNIST": "the data sets, or the same division, are not at hand",
+    "ADPSGD on ImageNet, DRACO with ResNet-18": "a CPU would take weeks",
+    "ByzFL's heat maps": "they show accuracies as colours, without numbers",
+}
+
+
+def main() -> None:
+    """Run the recipes, and compare all results with the published ones."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path, default=data_folder(), help="the folder of data sets")
+    parser.add_argument("--only", nargs="*", choices=list(PAPERS), default=list(PAPERS))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--processes", type=int, help="runs at once; default: one for each core")
+    parser.add_argument("--quick", action="store_true")
+    options = parser.parse_args()
+    if options.data is None:
+        skip("MNIST is needed: --data FOLDER")
+    torch.set_num_threads(1)
+    chosen = Options(2 if options.quick else options.seeds, data=options.data, processes=options.processes)
+    for name in ["fedavg"] if options.quick else options.only:
+        for result in PAPERS[name]:
+            record(result, reproduced(result, chosen))
+    if options.quick:
+        return
+    for each in STORED:
+        record(each, stored(each))
+    for row, why in MISSING.items():
+        figure(f"not reproduced: {row}", None, text=why, table="not reproduced", row=row, column="why")
+
+
+def reproduced(result: Result, options: Options) -> list[float]:
+    """Run recipes, and return the result of each seed; [] if one has none."""
+    variants = [Variant(name, source_of(RECIPES / f"{name}.toml", {})) for name in result.recipes]
+    rows = [Row(variant, each) for variant, each in zip(variants, outcomes_of(variants, options), strict=True)]
+    measure = Measure.of(wanted(result.target, result.metric), [each for row in rows for each in row.outcomes.values()])
+    first, *others = (row.values(measure) for row in rows)
+    scale = 100 if measure.name == "accuracy" else 1
+    return [scale * (value - sum(each[seed] for each in others)) for seed, value in first.items()]
+
+
+def stored(result: Stored) -> list[float]:
+    """Return the figure of another benchmark, for each seed if it has several."""
+    runs = json.loads((RESULTS / f"{result.benchmark}.json").read_text())
+    known = {each["figure"]: each.get("ratios") or [each["value"]] for run in runs for each in run["figures"]}
+    return [value for name in result.figures for value in known[name]]
+
+
+def record(result: Result | Stored, values: Sequence[float]) -> None:
+    """Record a row of the table."""
+    cell: dict[str, Any] = {"table": "published results", "row": result.row}
+    figure(f"{result.row}, published", None, text=result.published, column="published", **cell)
+    text, mean = "not reached by all seeds", None
+    if values:
+        own = interval(values)
+        mean, text = own.mean, f"{own.mean:.3g}"
+        if len(values) > 1:
+            text += f" [{own.low:.3g}, {own.high:.3g}]"
+    figure(result.row, mean, text=text, seeds=values, column="here", **cell)
+    figure(f"{result.row}, what differs", None, text=result.differs, column="what differs here", **cell)
+
+
+if __name__ == "__main__":
+    run(main)

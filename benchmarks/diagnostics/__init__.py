@@ -1,0 +1,1 @@
+"""Whether `quorate check` and the diagnosis of a report tell the truth."""

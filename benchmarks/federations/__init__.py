@@ -1,0 +1,1 @@
+"""Federated learning, simulated and over a network: speed, scale, tables, sites and volunteers."""

@@ -1,0 +1,1 @@
+"""Other systems that benchmarks compare with. They are started by path, with the Python of their own environment."""

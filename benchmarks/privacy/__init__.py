@@ -1,0 +1,1 @@
+"""Secure aggregation, encryption and differential privacy, and attacks on privacy."""

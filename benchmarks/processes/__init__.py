@@ -1,0 +1,1 @@
+"""Training on real processes: parameter servers, failures, resuming, and existing projects."""

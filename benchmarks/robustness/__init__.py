@@ -1,0 +1,1 @@
+"""Attacks by Byzantine workers, and the defences against them."""

@@ -1,0 +1,1 @@
+"""The simulator: how well it predicts real runs, and what it costs."""

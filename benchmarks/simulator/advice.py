@@ -1,0 +1,94 @@
+"""Is the first choice of `quorate advise` the cheapest of all strategies?
+
+For each cluster, every strategy that `advise` knows is simulated with three seeds, until each run has reached the
+target, or its mean time can't be the least any more. The figure is the time of the first choice over that of the best,
+beside the steps that were simulated for both. The clock is virtual, so the machine does not matter. `--quick` takes
+two clusters.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import tempfile
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+
+import torch
+
+from benchmarks.support.figures import figure, run
+from quorate.core.errors import QuorateError
+from quorate.runs import run as runs
+from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.advice.search import Advice, advise
+from quorate.studies.advice.simulations import Reached, Simulations, Trainings, candidate
+from quorate.studies.advice.store import CurveStore
+from quorate.studies.advice.strategies import Strategy, strategies
+
+CLUSTERS = ("mixed", "offices", "volunteers", "one_slow", "data_centre")
+SEEDS = 3
+
+
+def mean_seconds(strategy: Strategy, simulations: Simulations, trainings: Trainings, steps: int, least: float) -> float:
+    """Return a strategy's mean time over the seeds; infinity if it is above the least, or the target is not reached."""
+    total = 0.0
+    for more in range(SEEDS):
+        assert strategy.recipe is not None
+        seeded = replace(strategy, recipe=replace(strategy.recipe, seed=strategy.recipe.seed + more))
+        try:
+            found = simulations.run(candidate(seeded, trainings, steps), SEEDS * least - total)
+        except QuorateError:
+            return inf
+        if not isinstance(found, Reached):
+            return inf
+        total += found.costs["time"] or 0.0
+    return total / SEEDS
+
+
+def compared(recipe: Recipe, target: str) -> tuple[Advice, float, str, float, int]:
+    """Return the advice, its first choice's time, the best strategy with its time, and the steps of all simulations."""
+    advice, trainings = advise(recipe, target), Trainings(None)
+    simulations = Simulations(CurveStore(Path("all")), advice.goal, "time")
+    assert recipe.steps is not None
+    chosen = mean_seconds(advice.best.strategy, simulations, trainings, recipe.steps, inf)
+    name, least = advice.best.strategy.name, chosen
+    for strategy in strategies(recipe):
+        if strategy.recipe is None:
+            continue
+        seconds = mean_seconds(strategy, simulations, trainings, recipe.steps, least)
+        if seconds < least:
+            name, least = strategy.name, seconds
+    return advice, chosen, name, least, simulations.steps
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--target", default="accuracy=0.95")
+    parser.add_argument("--quick", action="store_true")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        for cluster in CLUSTERS[:2] if options.quick else CLUSTERS:
+            recipe = runs.load_recipe(Path("first_run"), None, None, Path(cluster))
+            advice, chosen, best, least, steps = compared(recipe, options.target)
+            figure(
+                f"time of the first choice over the best, {cluster}",
+                round(chosen / least, 3),
+                1.1,
+                at_least=False,
+                table="cluster",
+                row=cluster,
+                column="first choice over the best",
+                unit="x",
+                first_choice=advice.best.strategy.name,
+                seconds=round(chosen, 3),
+                best=best,
+                simulated_steps=advice.simulated,
+                steps_of_all=steps,
+            )
+
+
+if __name__ == "__main__":
+    run(main)

@@ -1,0 +1,1 @@
+"""Training over slow links: compression, collectives, and overlap of communication with computation."""
