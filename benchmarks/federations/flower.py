@@ -2,7 +2,7 @@
 
 The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and node keys and two SuperNodes on loopback,
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
-resumes from its folder. It needs an environment with `quorate-ml[flower]`. `--quick` has two rounds.
+resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
 Reading: the parameters of both equal the simulator's, bit for bit.
 """
@@ -187,7 +187,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     given = parser.parse_args()
     if importlib.util.find_spec("flwr") is None:
-        skip("Flower is needed: use an environment with quorate-ml[flower]")
+        skip("Flower is needed: `pip install '.[flower]'`, in an environment of its own")
     if given.data is None:
         skip("MNIST is needed: --data FOLDER")
     ctypes.CDLL(None).prctl(_ADOPTS_ORPHANS, 1)  # so that `started` finds the processes of those that have ended

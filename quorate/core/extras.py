@@ -1,10 +1,19 @@
-"""Optional packages: which extra of `quorate-ml` installs each."""
+"""Optional packages: the extra that installs each, and the command that adds it to this installation."""
 
 from __future__ import annotations
 
+import json
+import os
+import re
+import shlex
+from importlib import metadata
 from importlib.util import find_spec
+from urllib.parse import unquote, urlsplit
 
 from quorate.core.errors import RecipeError
+
+NAME = "quorate-ml"
+"""The distribution's name. It is not on PyPI, so a command must never install it by this name alone."""
 
 EXTRAS = {
     "cryptography": "federation",
@@ -37,5 +46,38 @@ def require(what: str, *packages: str) -> None:
 
 
 def installation(package: str) -> str:
-    """Return the command that installs a package."""
-    return f"pip install 'quorate-ml[{EXTRAS[package]}]'" if package in EXTRAS else f"pip install {package}"
+    """Return the command that installs a package, given by the name under which it is imported."""
+    return install_command(EXTRAS[package]) if package in EXTRAS else f"pip install {package}"
+
+
+def install_command(extra: str) -> str:
+    """Return the shell command that adds an extra to this installation, from the path or URL that it came from."""
+    url, editable = find_source()
+    if not url:
+        return f"pip install '.[{extra}]'  # in a clone of Quorate"
+    is_path = url.startswith("file:") and "#" not in url
+    target = f"{unquote(urlsplit(url).path)}[{extra}]" if is_path else f"{NAME}[{extra}] @ {url}"
+    return f"pip install {'-e ' if editable else ''}{shlex.quote(target)}"
+
+
+def find_source() -> tuple[str, bool]:
+    """Return the URL that Quorate was installed from, without credentials, and whether the installation is editable.
+
+    Installers record both in `direct_url.json` (PEP 610). The URL is empty if there is no such record, or if the
+    local file or folder has been removed since.
+    """
+    records = (each.read_text("direct_url.json") for each in metadata.distributions(name=NAME))
+    try:
+        record = json.loads(next(filter(None, records)))  # a checkout's `.egg-info` comes first, and has no record
+        parts = urlsplit(record["url"])
+    except (StopIteration, ValueError, KeyError):
+        return "", False
+    if parts.scheme == "file" and not os.path.exists(unquote(parts.path)):
+        return "", False
+    host = re.sub(r"^(?!git@[^@]*$).*@", "", parts.netloc)  # the user `git` is no secret, and SSH needs it
+    url = f"{parts.scheme}://{host}{parts.path}"  # without the query, which can hold a token
+    if vcs := record.get("vcs_info"):
+        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    if "subdirectory" in record:
+        url += f"#subdirectory={record['subdirectory']}"
+    return url, record.get("dir_info", {}).get("editable", False)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RecipeError, RunError
+from quorate.core.extras import install_command
 from quorate.core.node import Node
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def _encryption() -> KeyEncryption:
     except ModuleNotFoundError as error:
         raise RecipeError(
             "matching rows by keys needs the package `cryptography`, which is not installed",
-            "pip install 'quorate-ml[vertical]'",
+            install_command("vertical"),
         ) from error
     return KeyEncryption()
 

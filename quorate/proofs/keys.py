@@ -1,4 +1,4 @@
-"""Files of workers' signing keys; `quorate/core/keys.py` signs and encrypts. Needs the extra `quorate-ml[proofs]`."""
+"""Files of workers' signing keys; `quorate/core/keys.py` signs and encrypts. Needs the extra `proofs`."""
 
 from __future__ import annotations
 

@@ -22,6 +22,7 @@ from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
 from quorate.core.errors import DataError, QuorateWarning, RunError
+from quorate.core.extras import install_command
 from quorate.core.files import require_replaceable, typed, write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder, workloads
@@ -322,7 +323,7 @@ def to_onnx(final: Final, where: Path) -> Path:
         QuorateError: if `onnx` is not installed, the module can't be exported, or the file not be written.
     """
     if find_spec("onnx") is None or find_spec("onnxscript") is None:
-        raise RunError("ONNX files need two more packages", "pip install 'quorate-ml[onnx]'")
+        raise RunError("ONNX files need two more packages", install_command("onnx"))
     module, args, kwargs, shapes = _exported(final)
     try:
         with warnings.catch_warnings():

@@ -147,7 +147,7 @@ def _require_version(offer: messages.Offer) -> None:
     if (offer.protocol, offer.training_protocol) != (messages.PROTOCOL, TRAINING_PROTOCOL):
         raise RunError(
             f"the server speaks another protocol: it runs quorate {offer.quorate[:40]}, and this is {VERSION}",
-            f"pip install 'quorate-ml[federation]=={offer.quorate[:40]}'",
+            f"in a clone of quorate {offer.quorate[:40]}, type: pip install '.[federation]'",
         )
 
 
@@ -179,7 +179,7 @@ def _recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> R
                 raise
             raise RunError(
                 f"quorate {VERSION} can't read the recipe of the server's {offer.quorate[:40]}: {error.problem}",
-                f"pip install 'quorate-ml[federation]=={offer.quorate[:40]}'",
+                f"in a clone of quorate {offer.quorate[:40]}, type: pip install '.[federation]'",
             ) from error
     require_federated(recipe)
     return recipe

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 import quorate
 from quorate.cli import commands
 from quorate.cli.declarations import GROUPS, declared
+from quorate.core.extras import install_command
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
 from quorate.tasks.digits import digits
@@ -54,7 +55,7 @@ def test_a_missing_package_is_named_with_the_extra_that_installs_it(refused, mon
 
     monkeypatch.setattr(commands, "application", lambda name: command)
     assert refused("proof", "key", "worker.key") == (
-        "this needs the package `cryptography`, which is not installed\nhint: pip install 'quorate-ml[federation]'"
+        f"this needs the package `cryptography`, which is not installed\nhint: {install_command('federation')}"
     )
 
 

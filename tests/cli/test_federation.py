@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from quorate.cli import commands
+from quorate.core.extras import install_command
 from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run_folder
@@ -144,7 +145,7 @@ def test_missing_packages_are_named(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr("quorate.core.extras.find_spec", lambda name: None)
     message = refusal(monkeypatch, capsys, "federation", "init", tmp_path / "new")
     assert "federations over a network need grpc and cryptography" in message
-    assert "hint: pip install 'quorate-ml[federation]'" in message
+    assert f"hint: {install_command('federation')}" in message
 
 
 def test_the_simulator_needs_neither_grpc_nor_certificates(monkeypatch, capsys, tmp_path):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
+from quorate.core.extras import install_command
 from quorate.core.registry import KINDS, build, fill, find, names, settings, typed
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
@@ -199,7 +200,7 @@ def test_a_component_whose_package_is_missing_names_it(monkeypatch):
     with pytest.raises(RecipeError) as error:
         find("secure_aggregation", "key_holders")
     assert error.value.problem == "`key_holders` needs the package `cryptography`, which is not installed"
-    assert error.value.hint == "pip install 'quorate-ml[federation]'"
+    assert error.value.hint == install_command("federation")
 
 
 def test_settings_that_a_base_class_declares_elsewhere_are_read(tmp_path):

@@ -30,7 +30,7 @@ _CLIENTS = rf"{_JOINING}|quorate federation attend\b"
 _TRAINING = r"quorate (?:(?:federation|volunteer) serve|resume)\b"
 _BESIDE = r"quorate (?:federation|volunteer) (?!serve|predict)|quorate serve .*--as|(?!quorate|python)"
 """Commands that one types while a training is running; others wait for its end."""
-_LACKS = r".*(?:pip install 'quorate-ml\[|no data folder was given|data folder `/\S*` holds no).*"
+_LACKS = r".*(?:pip install (?:-e )?'[^']*\[|no data folder was given|data folder `/\S*` holds no).*"
 """Messages about an optional package, or data, that this machine hasn't got."""
 
 _OUTSIDE = re.compile(r"""(?<![^\s'"=<>])(?:/(?!dev/null)|~|\.\./)[\w./-]*""")

@@ -52,7 +52,7 @@ def install(found: re.Match[str], _: Session) -> None:
     for word in [each for each in shlex.split(found[1]) if not each.startswith("-")]:
         name, _, rest = word.partition("[")
         assert set(filter(None, rest.rstrip("]").split(","))) <= set(extras), f"there is no extra {rest}"
-        assert name in (project["name"], ".") or re.search(rf"\b{name}\b", known), f"`{name}` is another package"
+        assert name == "." or re.search(rf"\b{name}\b", known), f"`{name}` is another package"
 
 
 def environment(found: re.Match[str], here: Session) -> None:

@@ -34,13 +34,13 @@ def test_the_server_sees_only_sums(tmp_path, monkeypatch, capsys):
 
 
 def test_the_printed_epsilon_is_that_of_the_recipe(tmp_path, monkeypatch, capsys):
-    pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+    pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
     printed = re.search(r"^epsilon .*$", PAGE, re.MULTILINE)[0]
     assert " ".join(printed.split()) in checked(PRIVATE, tmp_path, monkeypatch, capsys)
 
 
 def test_single_examples_are_protected(tmp_path):
-    pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+    pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
     summary = dict(load(write_federated(tmp_path, tomllib.loads(EXAMPLES))).plan(12).summary)
     assert "private examples" in summary
 

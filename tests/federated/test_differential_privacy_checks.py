@@ -4,7 +4,7 @@ from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import load
 from tests.federated_runs import write_federated
 
-pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 
 NOISE = {"clip_norm": 1.0, "noise_multiplier": 1.0}
 SUMS = {**NOISE, "secure_aggregation": True}

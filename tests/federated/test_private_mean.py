@@ -10,7 +10,7 @@ from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.budget import Budget
 from quorate.privacy.differential.ledger import Ledger
 
-pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 
 
 def test_a_client_with_a_lower_limit_leaves_before_it_is_passed(tmp_path):

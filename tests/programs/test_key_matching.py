@@ -31,7 +31,5 @@ def test_all_parties_find_the_intersection_in_the_same_order(keys):
 
 def test_a_missing_package_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "quorate.privacy.set_intersection", None)
-    with pytest.raises(
-        RunError, match=r"needs the package `cryptography`.*\nhint: pip install 'quorate-ml\[vertical\]'"
-    ):
+    with pytest.raises(RunError, match=r"needs the package `cryptography`.*\nhint: pip install .*\[vertical\]"):
         matched([["a"], ["a"]])

@@ -21,7 +21,7 @@ from quorate.runs.run import resume, simulate
 from tests.commands import output_of, result
 from tests.federated_runs import write_federated
 
-pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 
 POISSON = {"selection": {"name": "poisson"}, "privacy": {"clip_norm": 1.0, "noise_multiplier": 3.0}}
 SHORT = {"program": {"rounds": 4}, "comparison": {"clients": 0}, "record": {"evaluate": 2, "checkpoint": 2}}

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from quorate.cli.options import err_console
 from quorate.core.errors import RunError
+from quorate.core.extras import install_command
 from quorate.core.files import to_json
 from quorate.runs.final_model import Final
 
@@ -14,7 +15,7 @@ from quorate.runs.final_model import Final
 def private(final: Final, inputs: Path | None, cluster: Path | None, out: Path | None, as_json: bool) -> None:
     """Print classes as `predict` does, and what it costs that nobody else learns them."""
     if find_spec("cryptography") is None:
-        raise RunError("private prediction needs the package `cryptography`", "pip install 'quorate-ml[federation]'")
+        raise RunError("private prediction needs the package `cryptography`", install_command("federation"))
     from quorate.programs.private_prediction.roles import RANKS
     from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_cluster

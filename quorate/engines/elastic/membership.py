@@ -23,6 +23,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core.errors import RunError
+from quorate.core.extras import install_command
 from quorate.engines.elastic.store_client import REPLY_TIMEOUT, Unreachable, connect, duration, with_timeout
 from quorate.engines.processes.links import Endpoint, Links, require_valid
 
@@ -329,5 +330,5 @@ def _torchft() -> Any:
     try:
         from torchft import coordination
     except ImportError as error:
-        raise RunError("elastic runs need the package torchft", "pip install 'quorate-ml[elastic]'") from error
+        raise RunError("elastic runs need the package torchft", install_command("elastic")) from error
     return coordination

@@ -2,7 +2,7 @@
 
 Clients and operators connect to different ports, and each port trusts a certificate authority of its own: a client's
 certificate is not accepted at the control port, nor an operator's at the clients' port. Needs the extra
-`quorate-ml[federation]`.
+`federation`.
 """
 
 from __future__ import annotations

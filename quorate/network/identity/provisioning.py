@@ -10,7 +10,7 @@ Files:
     invitations/NAME.json: a client's bundle, all that it needs; see `quorate.network.identity.bundles`.
     invitations/NAME.answer.json: the same without the key, for a client that has made its key itself.
 
-Keys and bundles can be read by their owner only. Needs the extra `quorate-ml[federation]`.
+Keys and bundles can be read by their owner only. Needs the extra `federation`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Keys are ECDSA on the curve P-256, which every TLS library accepts; BoringSSL, which gRPC uses, refuses Ed25519 by
 default. Certificates are valid from a day before they are issued, because clocks differ. Needs the extra
-`quorate-ml[federation]`.
+`federation`.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from quorate.core.errors import RecipeError
+from quorate.core.extras import install_command
 
 Sampling = Literal["none", "poisson", "fixed"]
 
@@ -136,7 +137,7 @@ def import_accounting() -> Any:
     except ImportError as error:
         raise RecipeError(
             "differential privacy needs the package `dp-accounting`, which is not installed",
-            "pip install 'quorate-ml[differential-privacy]'",
+            install_command("differential-privacy"),
         ) from error
     return dp_accounting
 

@@ -10,6 +10,7 @@ from typing import Any
 import tomli_w
 
 from quorate.core.errors import RunError
+from quorate.core.extras import NAME, find_source
 from quorate.core.files import write_atomically
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe.recipe import Recipe
@@ -56,12 +57,13 @@ def write_app(where: Path, recipe: Recipe, out: Path) -> None:
     for path in own:
         (app / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(recipe.folder / path, app / path)
+    source, _ = find_source()
     project = {
         "project": {
             "name": "quorate-federation",
             "version": "1.0.0",
             "description": f"The recipe {recipe.name}",
-            "dependencies": ["quorate-ml[flower]"],
+            "dependencies": [f"{NAME}[flower] @ {source}"] if source else [],
         },
         "tool": {
             "flwr": {

@@ -18,6 +18,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.extras import install_command
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import Tree, flatten, nest
 from quorate.exchange.aggregators import Aggregator
@@ -28,7 +29,7 @@ try:
     from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
     from flwr.serverapp.strategy import FedAvg, Strategy
 except ImportError as error:
-    raise RunError(f"Flower is not installed here: {error}", "pip install 'quorate-ml[flower]'") from error
+    raise RunError(f"Flower is not installed here: {error}", install_command("flower")) from error
 
 from quorate.engines.flower.messages import read_record, read_tensors, require_fitting
 from quorate.network.frames import Count, MalformedMessage, MessageHeader, Specs

@@ -8,7 +8,7 @@ from quorate.privacy.differential.accounting import (
     possible_repetitions,
 )
 
-accounting = pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+accounting = pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 from dp_accounting import pld, rdp  # noqa: E402
 
 DELTA = 1e-5

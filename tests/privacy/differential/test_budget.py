@@ -4,7 +4,7 @@ from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.budget import Budget, BudgetSpent
 from quorate.privacy.differential.ledger import Charge, Ledger
 
-pytest.importorskip("dp_accounting", reason="needs `pip install 'quorate-ml[differential-privacy]'`")
+pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 
 
 def rounds_until_the_end(budget, charges_of):

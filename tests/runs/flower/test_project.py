@@ -48,3 +48,12 @@ def test_files_outside_the_recipes_folder_are_refused(name, tmp_path):
     recipe.tables["task"]["name"] = f"{name}:own"
     with pytest.raises(RunError, match="which is no file below"):
         write_app(tmp_path / "app", recipe, tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    ("source", "dependencies"), [("file:///clone", ["quorate-ml[flower] @ file:///clone"]), ("", [])]
+)
+def test_the_app_never_depends_on_quorate_by_its_name_alone(source, dependencies, tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate.runs.flower.project.find_source", lambda: (source, False))
+    write_app(tmp_path / "app", load(FED_AVG), tmp_path / "out")
+    assert tomllib.loads((tmp_path / "app/pyproject.toml").read_text())["project"]["dependencies"] == dependencies

@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.exchange.encoding import kernels
 from tests.tiny import randn
 
-pytest.importorskip("triton", reason="kernels need triton: pip install 'quorate-ml[triton]'")
+pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
 
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
 if not INTERPRETED and not torch.cuda.is_available():

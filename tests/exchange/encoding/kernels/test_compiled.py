@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytest.importorskip("triton", reason="kernels need triton: pip install 'quorate-ml[triton]'")
+pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
 
 KERNELS = {
     *(f"above.{name}" for name in ("_find", "_fetch", "_reread")),
