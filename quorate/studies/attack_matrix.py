@@ -11,11 +11,9 @@ import math
 import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +24,13 @@ from quorate.attacks import Attack
 from quorate.attacks.backdoor import Backdoor
 from quorate.core import registry
 from quorate.core.errors import QuorateError, RecipeError, RunError
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import read_lines
 from quorate.engines.simulator.batching import Batching
 from quorate.exchange.aggregators import configured_f, is_robust, max_byzantine
 from quorate.runs.engines.simulator import play
+from quorate.runs.recipe import given
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.studies.experiments import workers
+from quorate.studies.part_store import PartStore
 from quorate.tasks import Data
 from quorate.training.training import Training
 
@@ -228,34 +227,19 @@ def fill(
         processes: the number of parallel runs.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / "cells.jsonl"
-    done = {each["key"]: each for each in read_lines(path)}
-    lines = [to_json(each) + "\n" for each in done.values()]  # without one that an interrupted run left unfinished
-    write_atomically(path, "".join(lines).encode())
-    for cell in cells:
-        if cell.key in done:
-            yield cell, done[cell.key]
-    missing = [cell for cell in cells if cell.key not in done]
+    store = PartStore(folder / "cells.jsonl", "key")
+    yield from ((cell, store.lines[cell.key]) for cell in cells if cell.key in store.lines)
+    missing = [cell for cell in cells if cell.key not in store.lines]
     if not missing:
         return
-    with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool, path.open("a") as file:
-        running = {pool.submit(outcome, cell.recipe, data): cell for cell in missing}
-        try:
-            for future in as_completed(running):
-                cell = running[future]
-                line: dict[str, Any] = {
-                    "key": cell.key,
-                    "partition": cell.partition,
-                    "attack": cell.attack,
-                    "defence": cell.defence,
-                }
-                line |= future.result()
-                file.write(to_json(line) + "\n")
-                file.flush()
-                yield cell, line
-        finally:
-            for each in running:
-                each.cancel()
+    recipes, compute = [cell.recipe for cell in missing], partial(outcome, data=data)
+    alone = any(given.__name__ in each.to_toml() for each in recipes)  # other processes don't know objects from here
+    for number, found in enumerate(map(compute, recipes)) if alone else workers.results(compute, recipes, processes):
+        cell = missing[number]
+        store.add(
+            {"key": cell.key, "partition": cell.partition, "attack": cell.attack, "defence": cell.defence, **found}
+        )
+        yield cell, store.lines[cell.key]
 
 
 def run(

@@ -11,10 +11,10 @@ import torch
 
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
-from quorate.core.jsonl import append_line, read_lines
 from quorate.core.version import VERSION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.advice.trial import Curve, Point
+from quorate.studies.part_store import PartStore
 from quorate.training.training import Training
 
 ADVICE = Path("advice")
@@ -30,12 +30,12 @@ class CurveStore:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self._curves = folder, dict[str, Curve]()
-        for line in read_lines(folder / _FILE, warn=False):
-            try:
-                self._curves[line["key"]] = _curve(line)
-            except (LookupError, TypeError, ValueError) as error:
-                raise RunError(f"`{folder / _FILE}` is damaged: {error}", f"rm -r {folder}") from error
+        self.folder = folder
+        try:
+            self._store = PartStore(folder / _FILE, "key")
+            self._curves = {key: _curve(line) for key, line in self._store.lines.items()}
+        except (LookupError, TypeError, ValueError) as error:
+            raise RunError(f"`{folder / _FILE}` is damaged: {error}", f"rm -r {folder}") from error
 
     @classmethod
     def of(cls, recipe: Recipe, training: Training, among: Path = ADVICE) -> CurveStore:
@@ -61,10 +61,8 @@ class CurveStore:
         key = _digest(recipe.to_toml())
         self._curves[key] = curve
         points = [[point.step, point.costs, dict(point.measures)] for point in curve.points]
-        line = {"key": key, "complete": curve.complete, "points": points}
         try:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            append_line(self.folder / _FILE, to_json(line))
+            self._store.add({"key": key, "complete": curve.complete, "points": points})
         except OSError as error:
             raise RunError(f"can't write to `{self.folder}`: {error.strerror}", "start in a folder of yours") from error
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from multiprocessing import forkserver, get_context
@@ -37,13 +38,13 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
     """Yield the number and the result of each item, as soon as it is known.
 
     Args:
-        function: of a module; it does not raise errors.
+        function: of a module, or a `partial` of one; an exception that it raises is raised here.
         processes: at most so many; each is interrupted, as by Ctrl-C, if no more results are taken.
 
     Raises:
         RunError: if a process was killed.
     """
-    prepare(function.__module__)
+    prepare(getattr(function, "func", function).__module__)
     context, started, working = get_context("forkserver"), [], dict[Any, int]()
     try:
         for number in range(min(processes, len(items))):
@@ -61,11 +62,14 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
                 assert isinstance(ready, Connection)
                 number = working.pop(ready)
                 try:
-                    result = ready.recv()
+                    result, raised = ready.recv()
                 except (EOFError, ConnectionResetError) as error:
                     raise RunError(
                         "a process that trains was killed, perhaps because memory ran out", "--processes 1"
                     ) from error
+                if raised is not None:
+                    ready.close()
+                    raise raised
                 if following < len(items):
                     ready.send(items[following])
                     working[ready] = following
@@ -98,7 +102,12 @@ def _serve(_: OwnFiles, connection: Connection, function: Callable[[Any], Any]) 
     signal.signal(signal.SIGTERM, _interrupt)
     with suppress(KeyboardInterrupt, EOFError, BrokenPipeError):
         while True:
-            connection.send(function(connection.recv()))
+            item = connection.recv()
+            try:
+                connection.send((function(item), None))
+            except Exception as error:
+                error.add_note(traceback.format_exc())  # a traceback is not pickled
+                connection.send((None, error))
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 from statistics import median
@@ -16,11 +16,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core.files import to_json, write_atomically
-from quorate.core.jsonl import read_lines
 from quorate.runs import run_folder
 from quorate.runs.federation.description import expected_epsilon
 from quorate.runs.recipe.recipe import Recipe
+from quorate.studies.part_store import PartStore
 from quorate.studies.privacy_audit import split_attacks
 from quorate.studies.privacy_audit.attacks import OF_TABLES, PARTS, Attack
 from quorate.studies.privacy_audit.limits import bounds, guarantee
@@ -61,32 +60,6 @@ class Audit:
         return {each["party"] for each in self.findings if each["leaks"]}
 
 
-@dataclass
-class _Parts:
-    """Finished parts, in a folder.
-
-    Args:
-        folder: created if missing.
-        key: of the recipe and the data.
-    """
-
-    folder: Path
-    key: str
-    done: dict[str, Any] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
-        lines = read_lines(self.folder / FILE)
-        write_atomically(self.folder / FILE, "".join(to_json(each) + "\n" for each in lines).encode())
-        self.done = {each["part"]: each["found"] for each in lines if each.get("key") == self.key}
-
-    def add(self, part: str, found: Any) -> None:
-        """Store the outcome of a part."""
-        self.done[part] = found
-        with (self.folder / FILE).open("a") as file:
-            file.write(to_json({"key": self.key, "part": part, "found": found}) + "\n")
-
-
 def audit(
     recipe: Recipe,
     folder: Path,
@@ -107,26 +80,28 @@ def audit(
     torch.set_num_threads(1)
     training = load(recipe, data)
     given = final(training)
-    parts, played, chosen = _Parts(folder, _key(recipe, training, given)), None, parts_of(recipe, training)
+    folder.mkdir(parents=True, exist_ok=True)
+    parts = PartStore(folder / FILE, "part", key=_key(recipe, training, given))
+    played, chosen = None, parts_of(recipe, training)
     for number, (name, attack) in enumerate(chosen.items()):
-        if name in parts.done and "facts" in parts.done:
+        if name in parts.lines and "facts" in parts.lines:
             continue
         if played is None:
             played = _played(recipe, training, given, progress)
-            parts.add("facts", _facts(played))
+            parts.add({"part": "facts", "found": _facts(played)})
         width = (1 - _PLAYING) / len(chosen)
         found = attack(played, partial(_within, progress, _PLAYING + number * width, width))
-        parts.add(name, records_of(found, training.task))
-    facts = parts.done["facts"]
+        parts.add({"part": name, "found": records_of(found, training.task)})
+    facts = parts.lines["facts"]["found"]
     noise = guarantee(recipe, facts, PEER)
-    if "bounds" not in parts.done:
+    if "bounds" not in parts.lines:
         played = played or _played(recipe, training, given, progress)
-        parts.add("bounds", bounds(played, recipe, noise))
+        parts.add({"part": "bounds", "found": bounds(played, recipe, noise)})
     progress(1.0)
-    findings = [each for name in chosen for each in parts.done[name]]
+    findings = [each for name in chosen for each in parts.lines[name]["found"]]
     if noise is not None:
         findings = [each if (most := noise.limit(each)) is None else {**each, "limit": most} for each in findings]
-    return Audit(recipe, facts, findings, parts.done["bounds"])
+    return Audit(recipe, facts, findings, parts.lines["bounds"]["found"])
 
 
 def _played(recipe: Recipe, training: Training, given: Tensor | None, progress: Progress) -> RunViews:

@@ -49,3 +49,10 @@ def test_processes_are_interrupted_if_nobody_waits_for_them(tmp_path, monkeypatc
     with pytest.raises(KeyboardInterrupt):
         list(results(interrupted, paths, 2))
     assert all(path.exists() for path in paths)
+
+
+@pytest.mark.processes
+def test_an_exception_is_raised_in_the_parent_with_its_traceback():
+    with pytest.raises(TypeError, match="unsupported operand") as error:
+        list(results(square, [1, "two"], 1))
+    assert "in square" in error.value.__notes__[0]

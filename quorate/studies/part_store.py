@@ -1,0 +1,33 @@
+"""The finished parts of a study, in a file of JSON lines, so that the same command resumes an interrupted study."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from quorate.core.files import WriteError, to_json
+from quorate.core.jsonl import append_line, read_lines
+
+
+class PartStore:
+    """Finished parts in `lines`, by name. A part whose line is damaged is missing, and so is computed again.
+
+    Args:
+        path: of the file, which is created with the first part.
+        name: the key that names the part in each line.
+        common: keys and values that each line begins with; lines with other values are ignored.
+    """
+
+    def __init__(self, path: Path, name: str, **common: str) -> None:
+        self._path, self._name, self._common = path, name, common
+        self.lines = {line[name]: line for line in read_lines(path, warn=False) if common.items() <= line.items()}
+
+    def add(self, line: Mapping[str, Any]) -> None:
+        """Store a part, in place of an earlier one of its name; raise `WriteError` if that is not possible."""
+        self.lines[line[self._name]] = whole = {**self._common, **line}
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            append_line(self._path, to_json(whole), drop_torn=True)
+        except OSError as error:
+            raise WriteError(self._path, error) from error
