@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import signal
@@ -15,10 +14,10 @@ from pathlib import Path
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import write_json
 from quorate.core.node import Departed
+from quorate.core.parent_process import end_with_parent
 from quorate.engines import PeerError
 
 _GRACE = 8.0  # seconds in which the others may report their errors, once one has failed
-_DIES_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 _LAUNCHER = "QUORATE_LAUNCHER"  # the launcher's process id, in the environment of its workers
 
 
@@ -106,11 +105,7 @@ def report(rank: int, error: QuorateError) -> None:
 
 
 def die_with_parent() -> None:
-    """Have the kernel kill this process when its launcher ends, so that no orphan writes to the run (Linux only).
-
-    If the launcher has ended already, this process ends now.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_DIES_WITH_PARENT, signal.SIGKILL)
-        if os.environ.get(_LAUNCHER, str(os.getppid())) != str(os.getppid()):
-            sys.exit(1)
+    """End this worker when its launcher ends, or now if the launcher has ended already."""
+    end_with_parent()
+    if os.environ.get(_LAUNCHER, str(os.getppid())) != str(os.getppid()):
+        sys.exit(1)

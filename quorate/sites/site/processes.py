@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from quorate.core.parent_process import end_with_parent
+
 _PERIOD = 0.2  # seconds in which a process runs for its share
 _ENDING = 3.0  # seconds that a process has after SIGTERM
 
@@ -92,13 +94,6 @@ def _signal(pid: int, number: int) -> None:
 
 def _run(function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def end_with_parent() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
+    end_with_parent()
     os.nice(10)
     function(*arguments)

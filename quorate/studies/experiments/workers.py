@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from quorate.core.errors import RunError
+from quorate.core.parent_process import end_with_parent
 from quorate.core.registry import OwnFiles
 
 _ENDING = 60.0  # seconds in which a process can write down how far it is; mostly, it takes a tenth
@@ -100,6 +101,7 @@ def _without_main() -> Iterator[None]:
 def _serve(_: OwnFiles, connection: Connection, function: Callable[[Any], Any]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
     signal.signal(signal.SIGTERM, _interrupt)
+    end_with_parent()
     with suppress(KeyboardInterrupt, EOFError, BrokenPipeError):
         while True:
             item = connection.recv()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch import multiprocessing as processes
 
 from quorate.core.errors import DataError
+from quorate.core.parent_process import end_with_parent
 from quorate.core.registry import OwnFiles
 
 Read = Callable[[Tensor, int, tuple[str | int, ...]], Any]
@@ -73,15 +73,8 @@ def _begin(_: OwnFiles, read: Read) -> None:
     global _read
     _read = read
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # it goes to the whole process group; the training ends this process
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    end_with_parent()
     torch.set_num_threads(1)
-
-
-def _end_with_parent() -> None:
-    parent = processes.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
 
 
 def _read_here(indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
