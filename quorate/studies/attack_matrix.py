@@ -236,9 +236,8 @@ def fill(
     alone = any(given.__name__ in each.to_toml() for each in recipes)  # other processes don't know objects from here
     for number, found in enumerate(map(compute, recipes)) if alone else workers.results(compute, recipes, processes):
         cell = missing[number]
-        store.add(
-            {"key": cell.key, "partition": cell.partition, "attack": cell.attack, "defence": cell.defence, **found}
-        )
+        labels = {"key": cell.key, "partition": cell.partition, "attack": cell.attack, "defence": cell.defence}
+        store.add({**labels, **found})
         yield cell, store.lines[cell.key]
 
 

@@ -15,6 +15,7 @@ from quorate.cli.commands import app
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.exchange.aggregators import is_robust
+from quorate.runs.recipe import given
 from quorate.runs.recipe.recipe import parse
 from quorate.studies import attack_matrix
 from quorate.studies import attack_report as drawing
@@ -161,3 +162,15 @@ def test_the_advice_says_if_no_defence_withstands_or_none_is_needed():
     )
     harmless = {"no attack": free, "x": {"mean": {"accuracy": 0.9}, "krum": {"accuracy": 0.8}}}
     assert drawing.advice({"iid": harmless}, "no attack", "mean")["sentence"].startswith("Plain averaging is enough")
+
+
+def test_a_part_that_only_this_process_knows_is_attacked_too(tmp_path):
+    def halve(updates, weights=None):
+        return updates.mean(0) / 2
+
+    name = given.table_of("aggregator", halve)["name"]
+    text = RECIPE.split("[aggregator]")[0] + f'[aggregator]\nname = "{name}"\n'
+    text += '[attack]\nname = "sign_flip"\n[adversary]\nf = 2\n'
+    cells, _ = attack_matrix.plan(recipe(text), [], [], ["iid"])
+    row = attack_matrix.run(cells, tmp_path, None, 2, lambda *_: None)["iid"]["no attack"]
+    assert [each["accuracy"] > 0 for each in row.values()] == [True, True]
