@@ -25,8 +25,8 @@ from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.tables import SEPARATORS as SEPARATORS
 
-SEPARATORS = ",;\t|"
 _START = 1 << 20  # characters in which header and separator are found
 _BLOCK = 1 << 20  # bytes
 _LETTERS = re.compile(r"\w*[^\W\x00-\x7f]\w*")

@@ -2,7 +2,8 @@
 
 Spreadsheets separate cells by commas, semicolons, tabs or bars, and may quote them. Titles above the table, blank rows,
 other orders of columns, further columns and empty cells at the end of a row are ignored. Capitals, blanks and
-punctuation in the names of columns make no difference.
+punctuation in the names of columns make no difference. Unlike `quorate.tasks.columns`, which reads any table as a
+whole, this reader streams files of known columns, and refuses a row that is cut short instead of padding it.
 """
 
 from __future__ import annotations
