@@ -1,13 +1,16 @@
-"""An HTTP server with a thread for each connection, of which there are not too many."""
+"""HTTP servers with a thread for each connection, and limits on connections. See `http_handler` for requests."""
 
 from __future__ import annotations
 
 import socket
+import ssl
 import threading
-from collections.abc import Iterator
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 
 
 class LimitedServer(ThreadingHTTPServer):
@@ -51,6 +54,70 @@ class LimitedServer(ThreadingHTTPServer):
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore a connection that the other side has broken."""
+
+
+class Limits(NamedTuple):
+    """The limits of a `PublicServer`.
+
+    Args:
+        connections: Most connections at a time.
+        per_network: Most connections at a time from one network.
+        network_of: Maps an IP address to the network that it is counted in.
+        seconds: Time for the TLS handshake and a whole request.
+        slowest: Rate in bytes per second below which a download is ended.
+    """
+
+    connections: int
+    per_network: int
+    network_of: Callable[[str], str]
+    seconds: float
+    slowest: float
+
+
+class PublicServer(LimitedServer):
+    """Serves HTTPS to untrusted clients: each connection has a deadline, and each network a number of connections."""
+
+    def __init__(
+        self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], tls: ssl.SSLContext, limits: Limits
+    ) -> None:
+        self._tls, self._limits, self._lock = tls, limits, threading.Lock()
+        self._of_network: Counter[str] = Counter()
+        self._deadlines: dict[socket.socket, float] = {}
+        super().__init__(address, handler, limits.connections)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        """Serve one connection, in a thread of its own; the handshake is a part of it, so that nobody delays others."""
+        network = self._limits.network_of(client_address[0])
+        with self._lock:
+            if self._of_network[network] >= self._limits.per_network:
+                return
+            self._of_network[network] += 1
+        try:
+            request.settimeout(self._limits.seconds)
+            with self._tls.wrap_socket(request, server_side=True, do_handshake_on_connect=False) as secured:
+                self.set_deadline(secured, 0)
+                try:
+                    secured.do_handshake()
+                    super().finish_request(secured, client_address)
+                finally:
+                    with self._lock:
+                        del self._deadlines[secured]
+        finally:
+            with self._lock:
+                self._of_network -= Counter([network])  # this also removes a count of zero
+
+    def set_deadline(self, connection: socket.socket, length: int) -> None:
+        """Give a connection the time for a request and for downloading `length` bytes, from now on."""
+        with self._lock:
+            self._deadlines[connection] = time.monotonic() + self._limits.seconds + length / self._limits.slowest
+
+    def service_actions(self) -> None:
+        """End connections whose deadline has passed; `serve_forever` calls this all the time."""
+        now = time.monotonic()
+        with self._lock:
+            for connection in [each for each, deadline in self._deadlines.items() if deadline < now]:
+                with suppress(OSError):
+                    socket.socket.shutdown(connection, socket.SHUT_RDWR)  # its thread then fails to read or write
 
 
 @contextmanager

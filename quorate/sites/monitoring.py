@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from prometheus_client.metrics_core import GaugeMetricFamily
 from quorate.core.errors import RunError
 from quorate.federated.round_log import read_rounds
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
@@ -139,39 +139,26 @@ class _Collector:
             yield family
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: _Server
-    server_version, sys_version = "quorate", ""
+class _Handler(RequestHandler):
+    watched: Watched
     timeout = _SECONDS
 
-    def do_GET(self) -> None:
-        """Answer /metrics and /health."""
-        if self.path == "/metrics":
+    def route(self, method: str, path: str) -> None:
+        if method != "GET":
+            self.send_error(HTTPStatus.NOT_IMPLEMENTED, f"Unsupported method ({method!r})")
+        elif path == "/metrics":
             registry = CollectorRegistry()
-            registry.register(_Collector(self.server.watched))
-            self._send(HTTPStatus.OK, generate_latest(registry), CONTENT_TYPE_LATEST)
-        elif self.path == "/health":
-            problem = self.server.watched.problem()
+            registry.register(_Collector(self.watched))
+            self.send(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(registry))
+        elif path == "/health":
+            problem = self.watched.problem()
             status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
-            self._send(status, json.dumps({"ok": not problem, "problem": problem}).encode(), "application/json")
+            self.send(status, "application/json", json.dumps({"ok": not problem, "problem": problem}).encode())
         else:
-            self._send(HTTPStatus.NOT_FOUND, b"there are /metrics and /health\n", "text/plain")
+            raise Refused(HTTPStatus.NOT_FOUND, "there are /metrics and /health")
 
-    def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing: there are many requests."""
-
-    def _send(self, status: HTTPStatus, content: bytes, kind: str) -> None:
-        self.send_response(status)
-        for name, value in {"Content-Type": kind, "Content-Length": str(len(content))}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(content)
-
-
-class _Server(LimitedServer):
-    def __init__(self, address: tuple[str, int], watched: Watched) -> None:
-        self.watched = watched
-        super().__init__(address, _Handler, _CONNECTIONS)
+    def refuse(self, refused: Refused) -> None:
+        self.send(refused.status, "text/plain", f"{refused.problem}\n".encode())
 
 
 @contextmanager
@@ -186,7 +173,7 @@ def watched_at(address: str, watched: Watched, log: Log) -> Iterator[str]:
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
     try:
-        server = _Server((host, port), watched)
+        server = LimitedServer((host, port), _Handler.bind(watched=watched), _CONNECTIONS)
     except OSError as error:
         raise RunError(f"can't listen at {address} for metrics: {error.strerror}", "--metrics 9100") from error
     at = f"http://{format_address(host, server.server_port)}"

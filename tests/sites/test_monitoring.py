@@ -44,7 +44,7 @@ def identity(tmp_path):
 
 
 def test_a_site_says_what_was_sent_and_spent(site, identity):
-    found = values(read(monitoring.of_site(site, identity, lambda: True)))
+    found = values(read(monitoring.of_site(site, identity, lambda: True), "/metrics?x=1"))
     assert found["quorate_sent_bytes",] == 750
     assert found["quorate_epsilon", "all"] == found["quorate_epsilon", "365 days"] == 2.5
     assert found["quorate_trainings", "ended"] == 1

@@ -131,3 +131,9 @@ def test_an_address_has_a_limited_number_of_connections(identities, monkeypatch)
         socket.create_connection(address[:2], timeout=20) as second,
     ):
         assert second.recv(1) == b""
+
+
+def test_an_unfinished_handshake_does_not_delay_others(identities, monkeypatch):
+    monkeypatch.setattr(https_server, "_REQUEST_SECONDS", 3600.0)
+    with port(identities) as address, socket.create_connection(address[:2], timeout=20):
+        assert EnrolmentClient(address).authority == (identities / "ca.pem").read_bytes()

@@ -20,7 +20,7 @@ MODELS = "/v1/models"
 
 def handler(completions: Completions) -> type[http_endpoint.Handler]:
     """Return the handler of connections to a model."""
-    return type("_OfModel", (_Handler,), {"completions": completions})
+    return _Handler.bind(completions=completions)
 
 
 class _Handler(http_endpoint.Handler):
@@ -45,7 +45,8 @@ class _Handler(http_endpoint.Handler):
                 if isinstance(found, Mapping):
                     self.answer(HTTPStatus.OK, found)
                 else:
-                    self._stream(next(found), found)  # the first part, so that an error has its status
+                    first = next(found)  # before the response begins, so that an error has its status
+                    self.send_events(_events(chain([first], found)))
             except Refused as refused:
                 self.answer(refused.status, refused.content())
 
@@ -55,26 +56,11 @@ class _Handler(http_endpoint.Handler):
         hint = "" if refused.hint is None else f"; {refused.hint}"
         self.answer(refused.status, Refused(refused.status, f"{refused.problem}{hint}").content())
 
-    def _stream(self, first: Mapping[str, Any], parts: Iterator[Mapping[str, Any]]) -> None:
-        """Send the parts of a reply as server-sent events, as soon as they are there."""
-        self.close_connection = True
-        self.send_response(HTTPStatus.OK)
-        for name, value in (
-            ("Content-Type", "text/event-stream"),
-            ("Cache-Control", "no-cache"),
-            ("Connection", "close"),
-        ):
-            self.send_header(name, value)
-        self.end_headers()
-        try:
-            for part in chain([first], parts):
-                self._send(to_json(part))
-        except (RuntimeError, ValueError) as error:  # of torch
-            problem = Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the model failed: {short(error)}")
-            self._send(to_json(problem.content()))
-            return
-        self._send("[DONE]")
 
-    def _send(self, text: str) -> None:
-        self.wfile.write(f"data: {text}\n\n".encode())
-        self.wfile.flush()
+def _events(parts: Iterator[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the parts of a reply as JSON, followed by the end marker or an error."""
+    try:
+        yield from map(to_json, parts)
+        yield "[DONE]"
+    except (RuntimeError, ValueError) as error:  # of torch
+        yield to_json(Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the model failed: {short(error)}").content())

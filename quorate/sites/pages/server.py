@@ -11,16 +11,13 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 from urllib.parse import parse_qs, parse_qsl, unquote, urlsplit
 
 from markupsafe import Markup
@@ -28,6 +25,7 @@ from markupsafe import Markup
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.runs.federation.handshake import Log
 from quorate.sites.pages import markup
@@ -36,6 +34,7 @@ _LOCAL = "127.0.0.1"
 _CONNECTIONS = 32
 _SECONDS = 20.0  # for a request
 _FORM_BYTES = 1 << 16  # at most
+_HTML = "text/html; charset=utf-8"
 _HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",  # with `no-referrer`, browsers send forms with `Origin: null`
@@ -91,44 +90,32 @@ class _Shown:
         return name in ("localhost", self.host.lower()) or _is_ip(name)
 
 
-class _Server(LimitedServer):
-    def __init__(self, address: tuple[str, int], shown: _Shown) -> None:
-        self.shown = shown
-        super().__init__(address, _Handler, _CONNECTIONS)
+class _Handler(RequestHandler):
+    shown: _Shown
+    timeout, max_body, common_headers = _SECONDS, _FORM_BYTES, _HEADERS
 
-
-class _Handler(BaseHTTPRequestHandler):
-    server: _Server
-    protocol_version = "HTTP/1.1"
-    server_version, sys_version = "quorate", ""
-    timeout = _SECONDS
-
-    def do_GET(self) -> None:
-        self._handle(self._get)
-
-    def do_POST(self) -> None:
-        self._handle(self._post)
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing: addresses hold the secret."""
-
-    def _handle(self, answer: Callable[[str, Mapping[str, list[str]]], None]) -> None:
-        self.close_connection = True
+    def route(self, method: str, path: str) -> None:
         try:
-            if not self.server.shown.is_own(self.headers.get("Host", "")):
-                raise _Refused(HTTPStatus.MISDIRECTED_REQUEST, "This page is not served under that name.")
-            path, _, query = self.path.partition("?")
-            answer(path, parse_qs(query, keep_blank_values=True))
-        except _Refused as error:
-            self._send_page(error.status, "refused", markup.alert(error.text))
-        except ConnectionError:
+            if not self.shown.is_own(self.headers.get("Host", "")):
+                raise Refused(HTTPStatus.MISDIRECTED_REQUEST, "This page is not served under that name.")
+            if method == "GET":
+                self._get(path, parse_qs(self.path.partition("?")[2], keep_blank_values=True))
+            else:
+                self._post()
+        except (Refused, ConnectionError):
             raise
         except Exception as error:  # the page says what is wrong, and the training goes on
             problem = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
             self._send_page(HTTPStatus.INTERNAL_SERVER_ERROR, "error", markup.alert(f"This can't be shown: {problem}"))
 
+    def refuse(self, refused: Refused) -> None:
+        self._send_page(refused.status, "refused", markup.alert(refused.problem))
+
+    def length_refusal(self, length: str | None) -> Refused:
+        return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
+
     def _get(self, path: str, query: Mapping[str, list[str]]) -> None:
-        shown, more = self.server.shown, dict[str, str]()
+        shown, more = self.shown, dict[str, str]()
         if shown.is_secret(query.get("token", [""])[0]):
             more["Set-Cookie"] = f"{shown.cookie}={shown.secret}; Path=/; HttpOnly; SameSite=Strict"
         else:
@@ -137,66 +124,46 @@ class _Handler(BaseHTTPRequestHandler):
             title, content = shown.page.show()
             said = ""
             if "live" not in query:  # the script asks for the parts that change, not for this one
-                said, shown.said = shown.said, ""
+                said, shown.said = shown.said, shown.said if self.command == "HEAD" else ""
             self._send_page(HTTPStatus.OK, title, content, said, more)
         elif (
             path.startswith("/report/")
             and (file := shown.page.report(unquote(path.removeprefix("/report/")))) is not None
         ):
-            self._send(HTTPStatus.OK, file.read_bytes(), {"Content-Security-Policy": _REPORT_POLICY})
+            self.send(HTTPStatus.OK, _HTML, file.read_bytes(), {"Content-Security-Policy": _REPORT_POLICY})
         else:
-            raise _Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
+            raise Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
 
-    def _post(self, path: str, query: Mapping[str, list[str]]) -> None:
-        shown = self.server.shown
+    def _post(self) -> None:
+        shown = self.shown
         self._require_cookie()
         origin = urlsplit(self.headers.get("Origin", ""))
         if origin.scheme not in ("http", "https") or origin.netloc != self.headers["Host"]:
-            raise _Refused(HTTPStatus.FORBIDDEN, "Another page has sent this form; nothing was changed.")
+            raise Refused(HTTPStatus.FORBIDDEN, "Another page has sent this form; nothing was changed.")
         try:
-            shown.said = shown.page.act(dict(parse_qsl(self._body())))
+            shown.said = shown.page.act(dict(parse_qsl(self.read_body().decode("utf-8", "replace"))))
         except QuorateError as error:
             hint = f" ({error.hint})" if error.hint else ""
             title, content = shown.page.show()
             self._send_page(HTTPStatus.CONFLICT, title, content, Problem(f"Nothing was changed: {error.problem}{hint}"))
         else:
-            self._send(HTTPStatus.SEE_OTHER, b"", {"Location": "/"})
+            self.send(HTTPStatus.SEE_OTHER, _HTML, b"", {"Location": "/"})
 
     def _require_cookie(self) -> None:
         given = (each.strip().partition("=") for each in self.headers.get("Cookie", "").split(";"))
-        shown = self.server.shown
+        shown = self.shown
         if not any(name == shown.cookie and shown.is_secret(value) for name, _, value in given):
-            raise _Refused(
+            raise Refused(
                 HTTPStatus.FORBIDDEN,
                 "Open the whole address that the command has printed, with the secret at its end. It prints a new one"
                 " whenever it starts.",
             )
 
-    def _body(self) -> str:
-        given = self.headers.get("Content-Length", "")
-        if not re.fullmatch(r"[0-9]{1,9}", given, re.ASCII) or int(given) > _FORM_BYTES:
-            raise _Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
-        return self.rfile.read(int(given)).decode("utf-8", "replace")
-
     def _send_page(
         self, status: HTTPStatus, title: str, content: Markup, said: str = "", more: Mapping[str, str] = {}
     ) -> None:
         page = markup.document(title, content, said)
-        self._send(status, page.encode("utf-8", "replace"), {"Content-Security-Policy": markup.POLICY, **more})
-
-    def _send(self, status: HTTPStatus, content: bytes, more: Mapping[str, str]) -> None:
-        self.send_response(status)
-        about = {"Content-Type": "text/html; charset=utf-8", "Content-Length": str(len(content)), "Connection": "close"}
-        for name, value in {**about, **_HEADERS, **more}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(content)
-
-
-class _Refused(Exception):
-    def __init__(self, status: HTTPStatus, text: str) -> None:
-        super().__init__(text)
-        self.status, self.text = status, text
+        self.send(status, _HTML, page.encode("utf-8", "replace"), {"Content-Security-Policy": markup.POLICY, **more})
 
 
 def _is_ip(host: str) -> bool:
@@ -218,8 +185,9 @@ def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
         QuorateError: if it is no address, or can't be listened at.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
+    shown = _Shown(page, host)
     try:
-        server = _Server((host, port), shown := _Shown(page, host))
+        server = LimitedServer((host, port), _Handler.bind(shown=shown), _CONNECTIONS)
     except OSError as error:
         raise RunError(f"the page can't be shown at {address}: {error.strerror}", "--page 8080") from error
     at = format_address(host, server.server_port)

@@ -78,6 +78,7 @@ def test_a_form_is_carried_out_once_and_says_so_once(browser, done):
     status, headers, _ = browser.ask("POST", fields={"do": "it", "why": "é & <b>"})
     assert (status, headers["Location"], done) == (303, "/", [{"do": "it", "why": "é & <b>"}])
     assert "is</i>" not in browser.ask(path="/?live")[2]
+    assert browser.ask("HEAD")[0] == 200
     assert "It &lt;i&gt;is&lt;/i&gt; done." in browser.ask()[2]
     assert "done." not in browser.ask()[2]
 

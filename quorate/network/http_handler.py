@@ -1,0 +1,158 @@
+"""The base class of all HTTP handlers: it parses requests, limits their bodies, and writes responses."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterable, Mapping
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any, ClassVar, Self
+
+from quorate.core.errors import QuorateError
+from quorate.network.http_server import PublicServer
+
+_BLOCK = 1 << 16  # bytes
+
+
+class Refused(Exception):
+    """A request that is answered with an error status."""
+
+    def __init__(self, status: HTTPStatus, problem: str, hint: str | None = None) -> None:
+        super().__init__(problem)
+        self.status, self.problem, self.hint = status, problem, hint
+
+
+class RequestHandler(BaseHTTPRequestHandler):
+    """Answers the requests of one connection. A subclass defines `route` and `refuse`, and sets the policies below."""
+
+    max_body: ClassVar[int] = 0
+    """The largest body that `read_body` accepts, in bytes."""
+    keep_alive: ClassVar[bool] = False
+    """Whether a connection may carry more than one request."""
+    common_headers: ClassVar[Mapping[str, str]] = {}
+    """Headers that are added to every response."""
+    error_statuses: ClassVar[Mapping[type[QuorateError], HTTPStatus]] = {}
+    """The status for errors that `route` raises; the first matching class applies."""
+
+    protocol_version = "HTTP/1.1"
+    server_version, sys_version = "quorate", ""
+    _awaits_continue = _has_unread_body = False
+
+    @classmethod
+    def bind(cls, **attributes: object) -> type[Self]:
+        """Return a subclass with these attributes, since a server creates a handler for each connection."""
+        return type(cls.__name__, (cls,), attributes)
+
+    def route(self, method: str, path: str) -> None:
+        """Answer a GET or POST request for a path without its query, or raise `Refused`. HEAD arrives as GET."""
+        raise NotImplementedError
+
+    def refuse(self, refused: Refused) -> None:
+        """Send the response to a refused request."""
+        raise NotImplementedError
+
+    def length_refusal(self, length: str | None) -> Refused:
+        """Return the refusal of a `Content-Length` that is too large, or (None) missing, repeated or invalid."""
+        if length is None:
+            return Refused(HTTPStatus.LENGTH_REQUIRED, "the request does not state its length", "Content-Length: N")
+        problem = f"the request has {length[:30]} bytes, more than {self.max_body}"
+        return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, problem, "send fewer samples at once")
+
+    def read_body(self) -> bytes:
+        """Read the request's body, after checking its length."""
+        length = self._stated_length()
+        if len(length) > 18 or int(length) > self.max_body:
+            raise self.length_refusal(length)
+        if self._awaits_continue:
+            super().handle_expect_100()
+            self.wfile.flush()
+        body = self.rfile.read(int(length))
+        if len(body) < int(length):
+            raise ConnectionError("the connection was closed")
+        self._has_unread_body = False
+        return body
+
+    def send(self, status: HTTPStatus, kind: str, content: bytes, headers: Mapping[str, str] = {}) -> None:
+        """Send a response with the media type `kind`."""
+        self._send_head(status, kind, len(content), headers)
+        if self.command != "HEAD":
+            self.wfile.write(content)
+
+    def send_file(self, kind: str, path: Path) -> None:
+        """Send a file, or its rest if the request has a header `Range: bytes=START-`."""
+        asked = re.fullmatch(r"bytes=([0-9]{1,18})-", self.headers.get("Range", ""))
+        with path.open("rb") as file:
+            size = path.stat().st_size
+            start = file.seek(min(int(asked[1]), size) if asked else 0)
+            headers = {"Content-Range": f"bytes {start}-{size - 1}/{size}"} if asked else {}
+            self._send_head(HTTPStatus.PARTIAL_CONTENT if asked else HTTPStatus.OK, kind, size - start, headers)
+            while self.command != "HEAD" and (block := file.read(_BLOCK)):
+                self.wfile.write(block)
+
+    def send_events(self, events: Iterable[str]) -> None:
+        """Send each line of text as a server-sent event, as soon as it is produced."""
+        self.close_connection = True
+        self._send_head(HTTPStatus.OK, "text/event-stream", None, {"Cache-Control": "no-cache"})
+        for event in () if self.command == "HEAD" else events:
+            self.wfile.write(f"data: {event}\n\n".encode())
+            self.wfile.flush()
+
+    def do_GET(self) -> None:
+        self._handle("GET")
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def do_POST(self) -> None:
+        self._handle("POST")
+
+    def handle_expect_100(self) -> bool:
+        """Leave `100 Continue` to `read_body`, so that a client does not send a body that is refused."""
+        self._awaits_continue = True
+        return True
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log nothing: URLs may hold secrets, and strangers would decide what is in the log."""
+
+    def _handle(self, method: str) -> None:
+        lengths = self.headers.get_all("Content-Length", ["0"])
+        self._has_unread_body = lengths != ["0"] or "Transfer-Encoding" in self.headers
+        try:
+            if method != "POST" and lengths != ["0"]:  # `read_body` checks that of a POST
+                self._stated_length()
+            self.route(method, self.path.partition("?")[0])
+        except Refused as refused:
+            self.refuse(refused)
+        except tuple(self.error_statuses) as error:
+            status = next(status for kind, status in self.error_statuses.items() if isinstance(error, kind))
+            self.refuse(Refused(status, error.problem, error.hint))
+        if self._has_unread_body:
+            self._discard_body()
+        self._awaits_continue = False
+
+    def _stated_length(self) -> str:
+        length, *others = self.headers.get_all("Content-Length", [""])
+        if others or "Transfer-Encoding" in self.headers or not (length.isascii() and length.isdigit()):
+            raise self.length_refusal(None)
+        return str(length)
+
+    def _discard_body(self) -> None:
+        """Read some of an unwanted body before closing, since most clients read the response only after sending."""
+        self.wfile.flush()
+        self.connection.shutdown(socket.SHUT_WR)
+        left = 8 * self.max_body
+        while left > 0 and (block := self.connection.recv(_BLOCK)):
+            left -= len(block)
+
+    def _send_head(self, status: HTTPStatus, kind: str, length: int | None, headers: Mapping[str, str]) -> None:
+        if isinstance(self.server, PublicServer):
+            self.server.set_deadline(self.connection, length or 0)
+        self.send_response(status)
+        own = {"Content-Type": kind} | ({} if length is None else {"Content-Length": str(length)})
+        if self.close_connection or self._has_unread_body or not self.keep_alive:
+            own["Connection"] = "close"  # with this header, `send_header` sets `close_connection`
+        for name, value in {**own, **self.common_headers, **headers}.items():
+            self.send_header(name, value)
+        self.end_headers()

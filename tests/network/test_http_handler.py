@@ -1,0 +1,160 @@
+"""How the base handler parses requests and writes responses, and that all four servers inherit it."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import contextmanager
+from http import HTTPStatus
+from urllib.parse import urlsplit
+
+import pytest
+from markupsafe import Markup
+
+from quorate.network.http_handler import Refused, RequestHandler
+from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.identity import provisioning
+from quorate.serving.endpoint import http_endpoint
+from quorate.sites import monitoring
+from quorate.sites.pages.server import Page, shown_at
+from quorate.volunteers import https_server
+
+
+def exchange(url, request):
+    """Send raw bytes, and return all that arrives until the server closes the connection."""
+    at = urlsplit(url)
+    connection = socket.create_connection((at.hostname, at.port), timeout=20)
+    if at.scheme == "https":
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        connection = tls.wrap_socket(connection)
+    with connection:
+        connection.sendall(request)
+        return b"".join(iter(lambda: connection.recv(1 << 16), b""))
+
+
+def ask(url, method, target, *headers, body=b""):
+    """Return the status, the headers without the date, and the body."""
+    lines = [f"{method} {target} HTTP/1.1", "Host: localhost", "Connection: close", *headers, "", ""]
+    head, _, content = exchange(url, "\r\n".join(lines).encode() + body).partition(b"\r\n\r\n")
+    first, *others = head.decode().split("\r\n")
+    return int(first.split()[1]), dict(each.split(": ", 1) for each in others if not each.startswith("Date")), content
+
+
+@contextmanager
+def endpoint(folder):
+    with http_endpoint.listening("127.0.0.1:0", http_endpoint.Endpoint(None, lambda: {"status": "ok"}, dict)) as url:
+        yield url, "/health?", 411
+
+
+@contextmanager
+def metrics(folder):
+    with monitoring.watched_at("0", monitoring.Watched(lambda: iter(())), lambda text: None) as url:
+        yield url, "/health?", 411
+
+
+@contextmanager
+def page(folder):
+    with shown_at("0", Page(lambda: ("title", Markup("text")), lambda form: ""), lambda text: None) as url:
+        yield url, f"/?{urlsplit(url).query}&", 413
+
+
+@contextmanager
+def volunteers(folder):
+    provisioning.init(folder)
+    routes = https_server.Routes({"/a": https_server.Answer("text/plain", b"a")}.get, lambda *request: None)
+    with https_server.listening("127.0.0.1", 0, folder / "server.pem", folder / "server.key", routes) as port:
+        yield f"https://127.0.0.1:{port}", "/a?", 400
+
+
+@pytest.fixture(scope="module", params=[endpoint, metrics, page, volunteers])
+def served(request, tmp_path_factory):
+    """The server's URL, a valid target to which a query can be appended, and its status for an invalid length."""
+    with request.param(tmp_path_factory.mktemp("served") / "federation") as found:
+        yield found
+
+
+def test_head_is_answered_like_get_without_a_body(served):
+    url, valid, _ = served
+    for target in (valid, "/nothing"):
+        status, headers, content = ask(url, "GET", target)
+        assert len(content) == int(headers["Content-Length"]) > 0
+        assert ask(url, "HEAD", target) == (status, headers, b"")
+
+
+def test_a_query_does_not_change_the_route(served):
+    url, valid, _ = served
+    status, headers, content = ask(url, "GET", valid[:-1])
+    assert status == 200
+    assert ask(url, "GET", f"{valid}x=1") == (status, headers, content)
+
+
+def test_every_server_refuses_an_invalid_length(served):
+    url, valid, status = served
+    assert ask(url, "GET", valid, "Content-Length: -1")[0] == status
+    assert ask(url, "GET", valid, "Content-Length: 0", "Content-Length: 0")[0] == status
+
+
+class Echo(RequestHandler):
+    max_body, keep_alive, timeout = 10, True, 20
+
+    def route(self, method, path):
+        if path == "/file":
+            self.send_file("text/plain", self.file)
+        elif path == "/events":
+            self.send_events(["a", "b"])
+        elif path in ("/", "/echo"):
+            self.send(HTTPStatus.OK, "text/plain", self.read_body() if path == "/echo" else b"root")
+        else:
+            raise Refused(HTTPStatus.NOT_FOUND, "nothing")
+
+    def refuse(self, refused):
+        self.send(refused.status, "text/plain", refused.problem.encode())
+
+
+@pytest.fixture(scope="module")
+def echo(tmp_path_factory):
+    file = tmp_path_factory.mktemp("echo") / "file"
+    file.write_bytes(b"0123456789")
+    server = LimitedServer(("127.0.0.1", 0), Echo.bind(file=file), 8)
+    with in_background(server):
+        yield f"http://127.0.0.1:{server.server_port}"
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        (["Content-Length: 10"], 200),
+        ([], 411),
+        (["Content-Length: +10"], 411),
+        (["Content-Length: 10, 10"], 411),
+        (["Content-Length: 10", "Content-Length: 5"], 411),
+        (["Content-Length: 10", "Transfer-Encoding: chunked"], 411),
+        (["Content-Length: 11"], 413),
+        (["Content-Length: " + "9" * 5000], 413),
+        (["Content-Length: 11", "Expect: 100-continue"], 413),
+    ],
+)
+def test_a_body_needs_one_valid_length_within_the_limit(echo, headers, status):
+    found, _, content = ask(echo, "POST", "/echo", *headers, body=b"0123456789")
+    assert found == status
+    assert (content == b"0123456789") == (status == 200)
+
+
+def test_a_connection_is_reused_unless_a_body_was_left_unread(echo):
+    last = b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n"
+    assert exchange(echo, b"POST /echo HTTP/1.1\r\nContent-Length: 2\r\n\r\nab" + last).count(b"200 OK") == 2
+    assert exchange(echo, b"GET / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(last) + last).count(b"200 OK") == 1
+
+
+def test_a_file_is_sent_whole_or_from_an_offset(echo):
+    assert ask(echo, "GET", "/file")[::2] == (200, b"0123456789")
+    status, headers, content = ask(echo, "GET", "/file", "Range: bytes=7-")
+    assert (status, headers["Content-Range"], content) == (206, "bytes 7-9/10", b"789")
+    assert ask(echo, "HEAD", "/file", "Range: bytes=7-") == (status, headers, b"")
+
+
+def test_events_end_with_the_connection(echo):
+    head, _, content = exchange(echo, b"GET /events HTTP/1.1\r\n\r\n").partition(b"\r\n\r\n")
+    assert b"Content-Type: text/event-stream" in head
+    assert content == b"data: a\n\ndata: b\n\n"
