@@ -25,7 +25,7 @@ def parse_address(address: str, default_port: int | None = None, min_port: int =
     if not colon or (address.count(":") > 1 and not host.endswith("]")):
         host, digits = address, "" if default_port is None else str(default_port)
     host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if not (_HOST.fullmatch(host) or _is_ip(host)) or not digits.isascii() or not digits.isdigit():
+    if not (_HOST.fullmatch(host) or is_ip(host)) or not digits.isascii() or not digits.isdigit():
         raise RecipeError(f"`{address}` is not an address of the form HOST:PORT", "fl.example.org:9092")
     if not min_port <= int(digits) <= 65535:
         raise RecipeError(f"the port in `{address}` is not between {min_port} and 65535", "fl.example.org:9092")
@@ -37,7 +37,8 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _is_ip(host: str) -> bool:
+def is_ip(host: str) -> bool:
+    """Return whether a host is an IP address, and not a name."""
     try:
         ip_address(host)
     except ValueError:

@@ -1,9 +1,17 @@
-"""gRPC channels: their options, and why a connection failed."""
+"""gRPC channels: their options, opening them with mutual TLS, back-off, and why a connection failed."""
 
 from __future__ import annotations
 
+import asyncio
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import grpc
+
 from quorate.core.settings import FederationSettings
 from quorate.network.frames import HEADER_BYTES, MAX_CHUNK
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.proxy import proxy_options
 
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
@@ -34,6 +42,59 @@ def channel_options(settings: FederationSettings, direct: bool = False) -> list[
         ("grpc.use_local_subchannel_pool", 1),
         *([("grpc.enable_http_proxy", 0)] if direct else proxy_options()),
     ]
+
+
+def open_channel(
+    identity: ClientIdentity,
+    address: str,
+    options: Sequence[tuple[str, int | str]],
+    *,
+    blocking: bool = False,
+    server_name: str | None = None,
+    authority: bytes | None = None,
+) -> Any:
+    """Open an asyncio channel to HOST:PORT with mutual TLS, using the client's current certificate.
+
+    Args:
+        blocking: Whether to return a channel for threads instead.
+        server_name: Name that the server's certificate must have. Default: the host.
+        authority: Certificate that must have signed the server's. Default: that of the client's federation.
+    """
+    credentials = grpc.ssl_channel_credentials(
+        identity.ca if authority is None else authority, identity.key, identity.cert
+    )
+    if server_name is not None:
+        options = [*options, ("grpc.ssl_target_name_override", server_name)]
+    return (grpc if blocking else grpc.aio).secure_channel(address, credentials, options)
+
+
+async def call_once(
+    identity: ClientIdentity, address: str, settings: FederationSettings, method: str, request: bytes, timeout: float
+) -> bytes:
+    """Call `/SERVICE/METHOD` over a channel of its own, and return the response.
+
+    Raises:
+        grpc.aio.AioRpcError: if the call fails, or the server cancels it.
+    """
+    async with open_channel(identity, address, channel_options(settings)) as channel:
+        try:
+            return bytes(await channel.unary_unary(method)(request, timeout=timeout))
+        except asyncio.CancelledError:
+            if is_task_cancelled():
+                raise
+            empty = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.CANCELLED, empty, empty, "the call was cancelled") from None
+
+
+def is_task_cancelled() -> bool:
+    """Return whether a `CancelledError` is the current task's own: gRPC also raises one if a call is cancelled."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
+async def back_off(attempt: int, first: float, longest: float) -> None:
+    """Wait before reconnecting: `first` seconds at attempt 0, doubling up to `longest`, less a jitter of up to half."""
+    await asyncio.sleep(min(longest, first * 2 ** min(attempt, 30)) * random.uniform(0.5, 1))
 
 
 def is_foreign(details: str) -> bool:

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import SERVICE
-from quorate.network.channels import channel_options, is_foreign
+from quorate.network.channels import call_once, is_foreign
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.proxy import explained
 
@@ -139,21 +139,17 @@ class Connection:
             RunError: if it can't be reached now.
         """
         identity, problems = self._identity, list[str]()
-        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
+        method, sent = f"/{SERVICE}/{METHOD}", report.model_dump_json(exclude_defaults=True).encode()
         for place in range(len(identity.addresses)):
             at = (self._first + place) % len(identity.addresses)
-            async with grpc.aio.secure_channel(
-                identity.addresses[at], credentials, channel_options(self._settings)
-            ) as channel:
-                call: Callable[..., Awaitable[bytes]] = channel.unary_unary(f"/{SERVICE}/{METHOD}")
-                try:
-                    data = await call(report.model_dump_json(exclude_defaults=True).encode(), timeout=WAIT + _MORE)
-                    self._first = at  # which works, and is tried first
-                    return Notice.model_validate_json(data)
-                except ValidationError as error:
-                    raise RunError("the server's answer is invalid", "install the server's version") from error
-                except grpc.aio.AioRpcError as error:
-                    problems.append(_explained(error, identity))
+            try:
+                data = await call_once(identity, identity.addresses[at], self._settings, method, sent, WAIT + _MORE)
+                self._first = at  # which works, and is tried first
+                return Notice.model_validate_json(data)
+            except ValidationError as error:
+                raise RunError("the server's answer is invalid", "install the server's version") from error
+            except grpc.aio.AioRpcError as error:
+                problems.append(_explained(error, identity))
         raise RunError(f"the server can't be reached: {'; '.join(dict.fromkeys(problems))}")
 
 

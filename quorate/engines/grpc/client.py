@@ -7,7 +7,6 @@ accepted or dropped it.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -52,7 +51,7 @@ from quorate.engines.grpc.protocol import (
     fitting,
 )
 from quorate.engines.grpc.renewal import keep_valid
-from quorate.network.channels import channel_options, is_foreign
+from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog, about_last_run
@@ -158,8 +157,7 @@ class FederationClient:
                         f"the server has been unreachable for {unreachable:.0f} seconds ({reason})",
                         "a larger --give-up",
                     )
-                delay = min(settings.reconnect_most, settings.reconnect * 2 ** min(attempt, 30))
-                await asyncio.sleep(delay * random.uniform(0.5, 1))
+                await back_off(attempt, settings.reconnect, settings.reconnect_most)
         finally:
             renewing.cancel()
             if self._processing is not None:
@@ -189,9 +187,8 @@ class FederationClient:
     async def _connect(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
-        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
         facts = fitting({**runtime.facts, **await self._peers.facts(address)})
-        async with grpc.aio.secure_channel(address, credentials, channel_options(settings)) as channel:
+        async with open_channel(identity, address, channel_options(settings)) as channel:
             call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             hello = Hello(protocol=PROTOCOL, configuration=dict(runtime.configuration), facts=facts)
             await call.write(frame(hello))

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.network.channels import is_task_cancelled
 from quorate.network.frames import MalformedMessage, MessageHeader, unframe
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.proxy import explained
@@ -40,8 +41,7 @@ async def read_message(
         async with asyncio.timeout(timeout):
             data = await call.read()
     except asyncio.CancelledError:  # gRPC raises it also if the server has cancelled the stream
-        task = asyncio.current_task()
-        if task is None or task.cancelling():
+        if is_task_cancelled():
             raise
         raise ServerUnreachable("the server has cancelled the stream") from None
     if data is grpc.aio.EOF:

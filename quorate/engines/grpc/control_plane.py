@@ -17,8 +17,9 @@ import grpc
 from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.network.channels import is_foreign
+from quorate.network.channels import is_foreign, open_channel
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.secure_server import listening_async
 
 SERVICE = "quorate.Control"
 _REPLY_BYTES = 1 << 26  # at most
@@ -118,7 +119,14 @@ class ControlHandlers(NamedTuple):
     stop: Callable[[], None]
 
 
-async def _start(identity: ServerIdentity, address: str, handlers: ControlHandlers) -> tuple[grpc.aio.Server, int]:
+@asynccontextmanager
+async def control_server(identity: ServerIdentity, address: str, handlers: ControlHandlers) -> AsyncIterator[int]:
+    """Serve operators at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+
+    Raises:
+        RunError: if the server can't listen at the address.
+    """
+
     async def status(_: bytes, context: Any) -> bytes:
         await _require_operator(identity, context)
         return to_json(handlers.status())
@@ -132,33 +140,11 @@ async def _start(identity: ServerIdentity, address: str, handlers: ControlHandle
         "Status": grpc.unary_unary_rpc_method_handler(status),
         "Stop": grpc.unary_unary_rpc_method_handler(stop),
     }
-    own = identity.control
+    own = [grpc.method_handlers_generic_handler(SERVICE, methods)]
     options = [("grpc.max_receive_message_length", _REQUEST_BYTES), ("grpc.so_reuseport", 0)]
-    server = grpc.aio.server(options=options, maximum_concurrent_rpcs=16)
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
-    credentials = grpc.ssl_server_credentials([(own.key, own.cert)], own.ca, require_client_auth=True)
-    try:
-        port = server.add_secure_port(address, credentials)
-    except RuntimeError as error:
-        raise RunError(
-            f"can't listen for operators at {address}: is the port in use?", "--control 127.0.0.1:9094"
-        ) from error
-    await server.start()
-    return server, port
-
-
-@asynccontextmanager
-async def control_server(identity: ServerIdentity, address: str, handlers: ControlHandlers) -> AsyncIterator[int]:
-    """Serve operators at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
-
-    Raises:
-        RunError: if the server can't listen at the address.
-    """
-    server, port = await _start(identity, address, handlers)
-    try:
+    failure = RunError(f"can't listen for operators at {address}: is the port in use?", "--control 127.0.0.1:9094")
+    async with listening_async(address, identity.control, own, options, grace=0.2, calls=16, failure=failure) as port:
         yield port
-    finally:
-        await server.stop(grace=0.2)
 
 
 async def _require_operator(identity: ServerIdentity, context: Any) -> str:
@@ -211,16 +197,11 @@ def from_json(text: bytes) -> Status:
 
 
 def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
-    credentials = grpc.ssl_channel_credentials(operator.ca, operator.key, operator.cert)
-    options = [
-        ("grpc.max_receive_message_length", _REPLY_BYTES),
-        ("grpc.enable_http_proxy", 0),
-        # The authority has signed for one server only, so its certificate is valid at any address.
-        ("grpc.ssl_target_name_override", "localhost"),
-    ]
+    options = [("grpc.max_receive_message_length", _REPLY_BYTES), ("grpc.enable_http_proxy", 0)]
     deadline, failures = time.monotonic() + _TIMEOUT, []
     for target in [address] if address is not None else operator.addresses:
-        with grpc.secure_channel(target, credentials, options) as channel:
+        # The authority has signed for one server only, so its certificate is valid at any address.
+        with open_channel(operator, target, options, blocking=True, server_name="localhost") as channel:
             request: Any = channel.unary_unary(f"/{SERVICE}/{method}")
             try:
                 return bytes(request(b"", timeout=max(1.0, deadline - time.monotonic())))

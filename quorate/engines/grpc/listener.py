@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -20,6 +20,7 @@ from quorate.engines.grpc.protocol import METHOD, SERVICE
 from quorate.engines.grpc.questions import Reply
 from quorate.network.channels import channel_options
 from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.secure_server import listening_async
 
 _GRACE = 0.2  # seconds that open calls have when a server ends
 _MOST_SHARED = 20_000  # calls at a time; a client has up to three
@@ -135,21 +136,11 @@ async def listening(
         yield port
 
 
-@asynccontextmanager
-async def _started(
+def _started(
     handler: Any, calls: int, identity: ServerIdentity, settings: FederationSettings, address: str
-) -> AsyncIterator[int]:
+) -> AbstractAsyncContextManager[int]:
     """Serve at most so many calls at a time while the context lasts, and yield the port."""
-    server = grpc.aio.server(options=channel_options(settings), maximum_concurrent_rpcs=calls)
-    renewals = grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
-    server.add_generic_rpc_handlers((handler, renewals))
-    credentials = grpc.ssl_server_credentials([(identity.key, identity.cert)], identity.ca, require_client_auth=True)
-    try:
-        port = server.add_secure_port(address, credentials)
-    except RuntimeError as error:
-        raise RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443") from error
-    await server.start()
-    try:
-        yield port
-    finally:
-        await server.stop(grace=_GRACE)
+    handlers = handler, grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
+    options = channel_options(settings)
+    failure = RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443")
+    return listening_async(address, identity, handlers, options, grace=_GRACE, calls=calls, failure=failure)

@@ -5,8 +5,7 @@ A client describes its data. The answer is that the server waits for others, cou
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import grpc
@@ -14,8 +13,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
+from quorate.engines.grpc.connection import not_valid
 from quorate.engines.grpc.protocol import SERVICE, Compared
-from quorate.network.channels import channel_options, is_foreign
+from quorate.network.channels import call_once, is_foreign
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 
 METHOD = "Ask"
@@ -89,21 +89,13 @@ async def ask(identity: ClientIdentity, question: Question, settings: Federation
         RunError: if it is not the server of this client's federation, or its answer is invalid.
     """
     sent = question.model_dump_json(exclude_defaults=True).encode()
-    credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
     for address in identity.addresses:
-        async with grpc.aio.secure_channel(address, credentials, channel_options(settings)) as channel:
-            call: Callable[..., Awaitable[bytes]] = channel.unary_unary(f"/{SERVICE}/{METHOD}")
-            try:
-                return Answer.model_validate_json(await call(sent, timeout=_TIMEOUT))
-            except ValidationError as error:
-                raise RunError("the server's answer is invalid", "install the server's version of quorate") from error
-            except grpc.aio.AioRpcError as error:
-                if is_foreign(str(error.details())):
-                    raise RunError(
-                        f"the server's certificate is not valid for federation `{identity.federation}`",
-                        "ask its operator for a new invitation, and check this machine's clock",
-                    ) from error
-            except asyncio.CancelledError:
-                if (task := asyncio.current_task()) is None or task.cancelling():
-                    raise
+        try:
+            data = await call_once(identity, address, settings, f"/{SERVICE}/{METHOD}", sent, _TIMEOUT)
+            return Answer.model_validate_json(data)
+        except ValidationError as error:
+            raise RunError("the server's answer is invalid", "install the server's version of quorate") from error
+        except grpc.aio.AioRpcError as error:
+            if is_foreign(str(error.details())):
+                raise not_valid(identity, str(error.details())[:300]) from error
     return None

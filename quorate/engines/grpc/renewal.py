@@ -7,7 +7,7 @@ A server with the authority's key signs it. Where that key is kept elsewhere, th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 import grpc
@@ -17,7 +17,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import SERVICE
-from quorate.network.channels import channel_options
+from quorate.network.channels import call_once
 from quorate.network.identity import expiry, provisioning, x509
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, by_hand
 from quorate.network.identity.expiry import Reminders
@@ -98,24 +98,19 @@ async def keep_valid(identity: ClientIdentity, settings: FederationSettings, log
 
 async def _renew(identity: ClientIdentity, settings: FederationSettings) -> str:
     """Renew a certificate, and return why the server refuses; "" also if it can't be reached now."""
-    credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
     request = x509.request(identity.key).certificate
     for address in identity.addresses:
-        async with grpc.aio.secure_channel(address, credentials, channel_options(settings)) as channel:
-            call: Callable[..., Awaitable[bytes]] = channel.unary_unary(f"/{SERVICE}/{METHOD}")
-            try:
-                renewal = Renewal.model_validate_json(await call(request, timeout=_TIMEOUT))
-                if renewal.certificate:
-                    identity.renew(renewal.certificate.encode())
-                return renewal.why
-            except ValidationError:
-                return "its answer is invalid"
-            except QuorateError as error:
-                return error.problem
-            except grpc.aio.AioRpcError as error:
-                if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                    return "its version of quorate is older than 0.3"
-            except asyncio.CancelledError:  # gRPC raises it also if the server has cancelled the call
-                if (task := asyncio.current_task()) is None or task.cancelling():
-                    raise
+        try:
+            data = await call_once(identity, address, settings, f"/{SERVICE}/{METHOD}", request, _TIMEOUT)
+            renewal = Renewal.model_validate_json(data)
+            if renewal.certificate:
+                identity.renew(renewal.certificate.encode())
+            return renewal.why
+        except ValidationError:
+            return "its answer is invalid"
+        except QuorateError as error:
+            return error.problem
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                return "its version of quorate is older than 0.3"
     return ""

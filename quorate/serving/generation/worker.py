@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 
 from quorate.core.errors import RunError
+from quorate.network.channels import open_channel
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.serving.generation.protocol import (
@@ -89,11 +90,9 @@ class Worker:
 
     def _serve(self, address: str) -> None:
         """Compute as long as the connection lasts."""
-        identity = self._identity
-        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
         outgoing, ended = SimpleQueue[bytes | None](), threading.Event()
         outgoing.put(frame(Hello(model=self._digest)))
-        with grpc.secure_channel(address, credentials, channel_options()) as channel:
+        with open_channel(self._identity, address, channel_options(), blocking=True) as channel:
             self._call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(iter(outgoing.get, None))
             beating = threading.Thread(target=self._beat, args=(outgoing, ended, self._call), daemon=True)
             beating.start()

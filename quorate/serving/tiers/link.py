@@ -20,7 +20,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message, size_in_bytes
-from quorate.network.channels import is_foreign
+from quorate.network.channels import is_foreign, open_channel
 from quorate.network.frames import unframe
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.serving.tiers.answer import Answer
@@ -89,10 +89,9 @@ class Link:
         self._identity, self._model, self._timeout, self._log = identity, model, timeout, log
         self._interval, self._lock, self._stop = interval, threading.Lock(), threading.Event()
         self._state = LinkState(False, None, "not connected yet")
-        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
         self._limit = limit
         options = [*channel_options(limit), *_RECONNECT, *_MOST_BACKOFF]
-        self._channels = [grpc.secure_channel(address, credentials, options) for address in identity.addresses]
+        self._channels = [open_channel(identity, address, options, blocking=True) for address in identity.addresses]
         self._current, self._pause, self._paused_until = 0, 0.0, 0.0
         self._watcher = threading.Thread(target=self._watch, daemon=True)
 

@@ -24,7 +24,7 @@ from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
-from quorate.network.addresses import format_address, parse_address
+from quorate.network.addresses import format_address, is_ip, parse_address
 from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.runs.federation.handshake import Log
@@ -87,7 +87,7 @@ class _Shown:
     def is_own(self, host: str) -> bool:
         """Return whether a `Host` can't have been chosen by another page; its port may be that of a tunnel."""
         name = urlsplit(f"//{host}").hostname or ""
-        return name in ("localhost", self.host.lower()) or _is_ip(name)
+        return name in ("localhost", self.host.lower()) or is_ip(name)
 
 
 class _Handler(RequestHandler):
@@ -166,14 +166,6 @@ class _Handler(RequestHandler):
         self.send(status, _HTML, page.encode("utf-8", "replace"), {"Content-Security-Policy": markup.POLICY, **more})
 
 
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
 @contextmanager
 def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
     """Show a page while the context lasts, log its address, and yield it.
@@ -206,7 +198,7 @@ def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
 
 
 def _is_local(host: str) -> bool:
-    return host == "localhost" or (_is_ip(host) and ip_address(host).is_loopback)
+    return host == "localhost" or (is_ip(host) and ip_address(host).is_loopback)
 
 
 def required(form: Mapping[str, str], name: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 from contextlib import ExitStack, suppress
 from datetime import date
 from pathlib import Path
@@ -15,6 +14,7 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
 from quorate.engines.grpc.renewal import while_renewing
+from quorate.network.channels import back_off
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
 from quorate.runs.federation.handshake import Log, log_to_stderr
@@ -161,7 +161,7 @@ class Attendant:
     async def _report(self) -> None:
         """Tell the server again and again what is decided, and hear of trainings."""
         connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
-        seen, pause, heard = -1, _PAUSE, asyncio.get_running_loop().time()
+        seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
         while True:
             self.site.show_life()
             self._changed.clear()
@@ -179,9 +179,8 @@ class Attendant:
                 if self.connected:
                     self.site.note(Problem(error.problem))
                 self.connected = False
-                await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-                pause = min(2 * pause, _LONGEST)
-                seen = -1
+                await back_off(attempt, _PAUSE, _LONGEST)
+                seen, attempt = -1, attempt + 1
                 continue
             finally:
                 for task in (asking, changed):
@@ -190,7 +189,7 @@ class Attendant:
             if not self.connected:
                 self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
                 self.connected = True
-            heard, pause, seen = asyncio.get_running_loop().time(), _PAUSE, notice.revision
+            heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
             self._hear(notice)
 
     def _current(self, seen: int) -> Report:

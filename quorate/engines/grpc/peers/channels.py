@@ -14,7 +14,7 @@ from quorate.engines.grpc.peers.download import ChunkNotHeld, PeerFailed
 from quorate.engines.grpc.peers.port import METHOD, SERVICE
 from quorate.engines.grpc.peers.protocol import Peer
 from quorate.network.addresses import format_address
-from quorate.network.channels import channel_options
+from quorate.network.channels import channel_options, is_task_cancelled, open_channel
 from quorate.network.identity.credentials import ClientIdentity
 
 
@@ -47,8 +47,7 @@ class PeerChannels:
                 raise ChunkNotHeld from error
             raise PeerFailed(error.details()) from error
         except asyncio.CancelledError:  # gRPC raises it also if the other side has cancelled the call
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
+            if is_task_cancelled():
                 raise
             raise PeerFailed("the call was cancelled") from None
         finally:
@@ -58,10 +57,9 @@ class PeerChannels:
         return bytes(content)
 
     def _connect(self, peer: Peer) -> Any:
-        own = self._identity
-        credentials = grpc.ssl_channel_credentials(peer.credentials.authority.encode(), own.key, own.cert)
-        options = [*channel_options(self._settings, direct=True), ("grpc.ssl_target_name_override", HOST)]
-        return grpc.aio.secure_channel(format_address(str(peer.host), peer.port), credentials, options)
+        address, authority = format_address(str(peer.host), peer.port), peer.credentials.authority.encode()
+        options = channel_options(self._settings, direct=True)
+        return open_channel(self._identity, address, options, server_name=HOST, authority=authority)
 
     async def close(self) -> None:
         """Close all connections."""

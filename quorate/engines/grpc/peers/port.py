@@ -22,6 +22,7 @@ from quorate.network.addresses import format_address
 from quorate.network.channels import channel_options
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.secure_server import server_credentials
 
 SERVICE, METHOD = "quorate.Peer", "Chunk"
 PATIENCE = 2.0
@@ -58,9 +59,7 @@ class ChunkPort:
         self._server = grpc.aio.server(options=options, maximum_concurrent_rpcs=_CALLS)
         handler = grpc.unary_stream_rpc_method_handler(self._serve)
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {METHOD: handler}),))
-        credentials = grpc.ssl_server_credentials(
-            [(own.key, own.certificate)], self._identity.ca, require_client_auth=True
-        )
+        credentials = server_credentials(own.key, own.certificate, self._identity.ca)
         for address in addresses:
             with suppress(RuntimeError):  # the port may be taken at a second address
                 port = self._server.add_secure_port(format_address(str(address), port), credentials) or port

@@ -6,7 +6,6 @@ The program runs in a thread of its own. While the connection is down, it contin
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -54,7 +53,7 @@ from quorate.engines.grpc.relay.protocol import (
 from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.renewal import while_renewing
 from quorate.engines.grpc.stream import ClientStream
-from quorate.network.channels import channel_options, is_foreign
+from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
@@ -180,13 +179,12 @@ class RelayClient:
         elif give_up is not None and unreachable >= give_up:
             text = f"the server has been unreachable for {unreachable:.0f} seconds ({reason})"
             raise RunError(text, "a larger --give-up")
-        await asyncio.sleep(min(longest, settings.reconnect * 2 ** min(attempt, 30)) * random.uniform(0.5, 1))
+        await back_off(attempt, settings.reconnect, longest)
 
     async def _connect(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
         identity, settings = self._identity, self._settings
-        credentials = grpc.ssl_channel_credentials(identity.ca, identity.key, identity.cert)
-        async with grpc.aio.secure_channel(address, credentials, channel_options(settings)) as channel:
+        async with open_channel(identity, address, channel_options(settings)) as channel:
             call: Any = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             facts = fitting({**self._facts, KEEPALIVE: settings.keepalive})
             hello = Hello(protocol=PROTOCOL, configuration=dict(self._configuration), facts=facts)
