@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from quorate.engines.processes.shared_memory import receive_with_file
 from quorate.federated.lazy_updates import materialized
 
 _HEADER = struct.Struct("<QQ")  # bytes of the pickle, bytes of the tensors
@@ -140,23 +141,11 @@ def receive(source: socket.socket) -> Any:
         EOFError: if the other process has ended.
         OSError: likewise.
     """
-    header, files, _, _ = socket.recv_fds(source, _HEADER.size, 1)
+    header, files = receive_with_file(source, _HEADER.size)
     try:
-        header += _receive_exactly(source, _HEADER.size - len(header))
         length, size = _HEADER.unpack(header)
         memory = mmap.mmap(files[0], size) if size else None
     finally:
         for file in files:
             os.close(file)
-    return _Unpickler(io.BytesIO(_receive_exactly(source, length)), memory).load()
-
-
-def _receive_exactly(source: socket.socket, count: int) -> bytes:
-    pieces = []
-    while count:
-        piece = source.recv(min(count, 1 << 20))
-        if not piece:
-            raise EOFError("the other process has ended")
-        pieces.append(piece)
-        count -= len(piece)
-    return b"".join(pieces)
+    return _Unpickler(io.BytesIO(receive_with_file(source, length)[0]), memory).load()

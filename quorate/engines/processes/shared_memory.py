@@ -279,7 +279,7 @@ def receive_with_file(peer: socket.socket, size: int) -> tuple[bytes, list[int]]
     """
     message, files, _, _ = socket.recv_fds(peer, size, 1)
     while len(message) < size:
-        more = peer.recv(size - len(message))
+        more = peer.recv(size - len(message), socket.MSG_WAITALL)
         if not more:
             raise EOFError("its process has ended")
         message += more
