@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import html
-import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +12,8 @@ from rich.text import Text
 
 from quorate.core import units
 from quorate.runs.report.figures import Picture, frame
-from quorate.runs.report.page import document, section, written
+from quorate.runs.report.markup import macros
+from quorate.runs.report.page import render_page, written
 
 Row = Mapping[str, Mapping[str, Any]]
 """By attack, by defence: `accuracy` and `loss`, or `failed`; under a backdoor also how often it is `triggered`."""
@@ -187,12 +186,10 @@ def write(
         notes: what is to be known beside them, plain text.
         f: the number of Byzantine workers among n.
     """
-    numbers = itertools.count(1)
-    lead = f"{f} of {n} workers are malicious (Byzantine). {html.escape(' '.join(notes))}"
-    found = html.escape(advice(tables, free, plain)["sentence"])
-    head = f"<h1>{html.escape(title)}</h1><p class='lead'>{lead}</p><div class='open'><b>{found}</b></div>"
-    parts = [section(_picture(place, rows, free, plain), numbers) for place, rows in tables.items()]
-    return written(document(html.escape(title), head + "".join(parts)), to)
+    lead = f"{f} of {n} workers are malicious (Byzantine). {' '.join(notes)}"
+    pictures = [_picture(place, rows, free, plain) for place, rows in tables.items()]
+    found = macros().notice(advice(tables, free, plain)["sentence"])
+    return written(render_page(title, lead=lead, content=[found, *pictures]), to)
 
 
 def _picture(place: str, rows: Row, free: str, plain: str) -> Picture:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from html import escape
 from typing import Any
 
 from quorate.core import units
+from quorate.runs.report.markup import macros
 from quorate.runs.report.run_record import RunRecord
 
 AT_CHANCE = 0.05  # skill of a model that is no better than a constant guess
 _CLASSES = 20  # columns of the table of classes
+_TEMPLATE = "runs/report/templates/diagnosis.html"
 
 
 def verdict(record: RunRecord) -> str:
@@ -21,10 +22,7 @@ def verdict(record: RunRecord) -> str:
     skill = found.get("skill")
     is_useless = isinstance(skill, int | float) and skill <= AT_CHANCE
     kind = "bad" if found.get("cause") is not None else "open" if is_useless else "good"
-    more = f"<p>{escape(str(found['why']))}</p>" if found.get("why") else ""
-    if found.get("hint"):
-        more += f"<p><b>Try:</b> {escape(str(found['hint']))}</p>"
-    return f'<div class="verdict {kind}"><p class="first">{escape(found["sentence"])}</p>{more}</div>'
+    return str(macros(_TEMPLATE).verdict(kind, found["sentence"], found.get("why"), found.get("hint")))
 
 
 def baselines(record: RunRecord) -> str:
@@ -36,10 +34,8 @@ def baselines(record: RunRecord) -> str:
     if len(values) < 2:
         return ""
     measure = str(found.get("measure")).replace("test_", "").replace("_", " ")
-    return (
-        f"<section><h2>Beside its baselines</h2>{_bars(values, is_share=measure == 'accuracy')}"
-        f'<p class="reading">{escape(_reading(found, measure))}</p>{_classes(record, found)}</section>'
-    )
+    bars, who = _bars(values, is_share=measure == "accuracy"), "client" if record.federated else "worker"
+    return str(macros(_TEMPLATE).baselines(bars, _reading(found, measure), who, *_classes(found, who)))
 
 
 def _reading(found: Mapping[str, Any], measure: str) -> str:
@@ -55,31 +51,17 @@ def _reading(found: Mapping[str, Any], measure: str) -> str:
     return text
 
 
-def _bars(values: Mapping[str, float], is_share: bool) -> str:
-    """Return a table whose rows have bars."""
-    largest, rows = 1.0 if is_share else max([*values.values(), 1e-30]), ""
-    for name, value in values.items():
-        width = max(0.0, min(100.0, 100 * value / largest))
-        bar = f'<span class="bar" style="width:{width:.1f}%"></span>'
-        text = units.share(value) if is_share else units.plain(value)
-        rows += f'<tr><th scope="row">{escape(name)}</th><td>{text}</td><td class="bars">{bar}</td></tr>'
-    return f'<table class="baselines"><tbody>{rows}</tbody></table>'
+def _bars(values: Mapping[str, float], is_share: bool) -> list[tuple[str, str, float]]:
+    """Return the name, the formatted value and the width in per cent of each bar."""
+    largest, write = (1.0, units.share) if is_share else (max([*values.values(), 1e-30]), units.plain)
+    return [(name, write(value), max(0.0, min(100.0, 100 * value / largest))) for name, value in values.items()]
 
 
-def _classes(record: RunRecord, found: Mapping[str, Any]) -> str:
-    """Return the numbers of samples of each class that each worker has, folded up."""
+def _classes(found: Mapping[str, Any], who: str) -> tuple[list[str], list[list[str]]]:
+    """Return the headings and rows of the table of samples by worker and class; empty lists if they are unknown."""
     rows = found.get("classes")
     if not isinstance(rows, list) or not all(isinstance(row, list) for row in rows):
-        return ""
+        return [], []
     width = min(_CLASSES, max(map(len, rows), default=0))
-    who = "client" if record.federated else "worker"
-    heads = "".join(f'<th scope="col">{number}</th>' for number in range(width))
-    body = "".join(
-        f'<tr><th scope="row">{number}</th>'
-        + "".join(f"<td>{units.count(each) if isinstance(each, int) else ''}</td>" for each in row[:width])
-        + "</tr>"
-        for number, row in enumerate(rows)
-    )
-    head = f"<thead><tr><th>{who}, class</th>{heads}</tr></thead>"
-    table = f'<div class="table"><table>{head}<tbody>{body}</tbody></table></div>'
-    return f"<details><summary>Samples of each class that each {who} has</summary>{table}</details>"
+    counts = [[units.count(each) if isinstance(each, int) else "" for each in row[:width]] for row in rows]
+    return [f"{who}, class", *map(str, range(width))], [[str(number), *row] for number, row in enumerate(counts)]

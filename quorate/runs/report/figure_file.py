@@ -8,10 +8,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from html import escape
 from io import BytesIO
 from pathlib import Path
 from typing import Any
+
+from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError, suggestion
 from quorate.core.extras import require
@@ -144,4 +145,4 @@ def _about(methods: Mapping[str, Sequence[RunRecord]], measure: str, cost: str) 
 
 def _with_description(svg: bytes, text: str) -> bytes:
     """Return an SVG with a description, which matplotlib writes into its metadata only."""
-    return svg.replace(b"</title>", f"</title><desc>{escape(text)}</desc>".encode(), 1)
+    return svg.replace(b"</title>", Markup("</title><desc>{}</desc>").format(text).encode(), 1)

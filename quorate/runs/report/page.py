@@ -5,25 +5,29 @@ The policy in the head forbids every request, so a page stays offline whatever i
 
 from __future__ import annotations
 
-import html
 import itertools
 import json
 import os
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from markupsafe import Markup
 from plotly.offline import get_plotlyjs
 
 from quorate.core import units
 from quorate.core.errors import QuorateError
-from quorate.runs.report import additions, diagnosis, energy, machine_costs
+from quorate.runs.report import additions, diagnosis, energy
 from quorate.runs.report.figures import Picture, curves, pictures
+from quorate.runs.report.markup import Styled, macros, render
 from quorate.runs.report.run_record import RunRecord, load, names
 from quorate.runs.report.table import Cell, columns, results
 from quorate.runs.report.target import Target, race
 from quorate.runs.report.theme import SCRIPT, STYLE
-from quorate.runs.report.trade_offs import Finding, trade_offs
+
+if TYPE_CHECKING:
+    from quorate.runs.report.trade_offs import Finding
 
 FACTS = ("recipe", "task", "program", "engine", "workers", "parameters", "seed", "batching")
 VERSIONS = ("quorate", "torch", "python", "started")
@@ -72,39 +76,41 @@ def written(text: str, to: Path) -> Path:
 
 
 def _page(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]) -> str:
-    labels, numbers = names(records), itertools.count(1)
+    labels = names(records)
+    runs = [_describe(record, label) for record, label in zip(records, labels, strict=True)]
+    page = partial(render_page, template="runs/report/templates/report.html", runs=runs)
     if len(records) == 1:
         (record,) = records
-        title = f"{_fact(record, 'recipe')} · {labels[0]}"
-        parts = [_head("Run", _fact(record, "recipe"), f"{labels[0]}, {_summary(record)}")]
-        parts += [diagnosis.verdict(record), _trouble(record), _cards(record)]
-        parts += [diagnosis.baselines(record), *additions.tables(record)]
-        parts += [section(curves(records, labels), numbers), _energy(records), _facts(record)]
-        parts += _details(record, numbers)
-    else:
-        title = f"{len(records)} runs compared"
-        parts = [_head("", title, ", ".join(labels))]
-        parts += [_trouble(record, label) for record, label in zip(records, labels, strict=True)]
-        parts += [_table(records, target), _machine_costs(records), _energy(records)]
-        parts += [_section_of_cells(*each) for each in (leaks[0].tables(records, leaks) if leaks else ())]
-        drawn = trade_offs(records, labels, leaks)
-        if drawn is not None:
-            parts.append(section(drawn, numbers))
-        if target is not None:
-            parts.append(section(race(records, labels, target), numbers))
-        parts.append(section(curves(records, labels), numbers))
-        for record, label in zip(records, labels, strict=True):
-            inside = "".join(
-                [diagnosis.verdict(record), _facts(record), *additions.tables(record), *_details(record, numbers)]
-            )
-            summary = f"{_escape(label)} · {_escape(_summary(record))}"
-            parts.append(f'<details class="run"><summary>{summary}</summary>{inside}</details>')
-    return document(_escape(title), "\n".join(part for part in parts if part))
+        return page(
+            f"{_fact(record, 'recipe')} · {labels[0]}",
+            cards=_cards(record),
+            baselines=Markup(diagnosis.baselines(record)),
+            curves=curves(records, labels),
+            energy=_energy(records),
+        )
+    from quorate.runs.report.trade_offs import trade_offs  # every run writes a report, and few compare
+
+    tables = [_table(records, target), _machine_costs(records), _energy(records)]
+    for title, heads, *rest in leaks[0].tables(records, leaks) if leaks else ():
+        tables.append(_section_of_cells(Markup(title), [Markup(head) for head in heads], *rest))
+    raced = None if target is None else race(records, labels, target)
+    drawn = [trade_offs(records, labels, leaks), raced, curves(records, labels)]
+    return page(f"{len(records)} runs compared", tables=tables, pictures=drawn)
 
 
-def _head(kind: str, title: str, lead: str) -> str:
-    prefix = f"{kind} of " if kind else ""
-    return f'<h1>{prefix}{_escape(title)}</h1>\n<p class="lead">{_escape(lead)}</p>'
+def _describe(record: RunRecord, label: str) -> dict[str, Any]:
+    """Return what the template shows of each run."""
+    renamed = {"workers": "clients"} if record.federated else {}
+    return {
+        "record": record,
+        "label": label,
+        "summary": _summary(record),
+        "verdict": Markup(diagnosis.verdict(record)),
+        "facts": {renamed.get(key, key): _fact(record, key) for key in FACTS + VERSIONS},
+        "digest": record.result.parameters_sha256,
+        "tables": Markup("".join(additions.tables(record))),
+        "pictures": _pictures(record),
+    }
 
 
 def _summary(record: RunRecord) -> str:
@@ -112,47 +118,11 @@ def _summary(record: RunRecord) -> str:
     return f"{_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on {_fact(record, 'engine')}"
 
 
-def _trouble(record: RunRecord, label: str | None = None) -> str:
-    """Return the warning about a run that did not finish, or ended early; "" for others."""
-    name = f"The run {_escape(label)}" if label is not None else "This run"
-    if record.finished:
-        early = record.facts.get("ended_early")
-        return "" if early is None else f'<div class="open"><b>{name}</b> ended early: {_escape(early)}.</div>'
-    if record.diverged:
-        return f'<div class="bad"><b>{name} diverged.</b> At its end, the loss on the test data was not finite.</div>'
-    error = record.facts.get("error")
-    if record.facts.get("status") == "stopped":
-        what = "was stopped, and can be resumed. The figures show its progress until then."
-        return f'<div class="open"><b>{name}</b> {what}</div>'
-    if error is not None or record.facts.get("status") == "failed":
-        message = _escape(error if error is not None else "no message was kept")
-        what = "failed.</b> The figures show its progress until then."
-        return f'<div class="bad"><b>{name} {what}<pre>{message}</pre></div>'
-    what = "is still running, or was killed. The figures show its progress until now."
-    return f'<div class="open"><b>{name}</b> {what}</div>'
-
-
-def _cards(record: RunRecord) -> str:
+def _cards(record: RunRecord) -> list[tuple[str, str]]:
     shown = [
         each for each in columns(None, record.federated) if each.title != "accuracy" or each.get(record) is not None
     ]
-    values = [(column.full, column.write(column.get(record))) for column in shown]
-    cards = "".join(f'<div class="card"><b>{_escape(value)}</b><span>{title}</span></div>' for title, value in values)
-    return f'<div class="cards">{cards}</div>'
-
-
-def _facts(record: RunRecord) -> str:
-    rows = "".join(
-        f"<div><dt>{_called(record, key)}</dt><dd>{_escape(_fact(record, key))}</dd></div>" for key in FACTS + VERSIONS
-    )
-    digest = record.result.parameters_sha256
-    if digest:
-        rows += f'<div class="wide"><dt>SHA-256 of the parameters</dt><dd class="hash">{_escape(digest)}</dd></div>'
-    return f"<section><h2>Facts</h2><dl>{rows}</dl></section>"
-
-
-def _called(record: RunRecord, key: str) -> str:
-    return "clients" if key == "workers" and record.federated else key
+    return [(column.full, column.write(column.get(record))) for column in shown]
 
 
 def _table(records: Sequence[RunRecord], target: Target | None) -> str:
@@ -171,6 +141,8 @@ def _table(records: Sequence[RunRecord], target: Target | None) -> str:
 
 def _machine_costs(records: Sequence[RunRecord]) -> str:
     """Return what each client and the server had to do; "" if it is unknown."""
+    from quorate.runs.report import machine_costs
+
     rows = machine_costs.cells(records)
     return _section_of_cells("Costs of a client", machine_costs.TITLES, rows, machine_costs.READING) if rows else ""
 
@@ -185,58 +157,26 @@ def _section_of_cells(
     title: str, heads: Sequence[str], rows: Sequence[Sequence[Cell]], reading: str, kind: str = "best"
 ) -> str:
     """Return a table with its explanation; marked entries are of a kind, "best" or "leak"."""
-    head = "".join(f"<th>{each}</th>" for each in heads)
-    body = "".join(f"<tr>{''.join(_entry(cell, kind) for cell in row)}</tr>" for row in rows)
-    table = f'<div class="table"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
-    return f'<section><h2>{title}</h2>{table}<p class="reading">{_escape(reading)}</p></section>'
+    star = "★ " if kind == "best" else ""
+    marked = [[Styled(star + cell.text, kind) if cell.best else cell.text for cell in row] for row in rows]
+    return Markup(macros().table_section(title, heads, marked, [reading]))
 
 
-def _entry(cell: Cell, kind: str) -> str:
-    if not cell.best:
-        return f"<td>{_escape(cell.text)}</td>"
-    return f'<td class="{kind}">{"★ " if kind == "best" else ""}{_escape(cell.text)}</td>'
-
-
-def _details(record: RunRecord, numbers: Iterator[int]) -> list[str]:
+def _pictures(record: RunRecord) -> Iterator[Picture]:
+    yield from additions.pictures(record)
     if record.trace is None:
         why = "There is no trace, and so no figures of the workers: the run was stopped before it wrote one."
-        parts = [f'<section><h2>The workers</h2><p class="reading">{why}</p></section>']
+        yield Picture("The workers", None, why)
     else:
-        drawn = pictures(record.trace, virtual=record.virtual, federated=record.federated)
-        parts = [section(picture, numbers) for picture in drawn]
-    parts = [*[section(picture, numbers) for picture in additions.pictures(record)], *parts]
-    recipe = f"<pre>{_escape(record.recipe)}</pre>" if record.recipe else "<p>The folder holds no recipe.</p>"
-    return [
-        *parts,
-        f"<section><details><summary>The recipe with all defaults</summary>{recipe}</details></section>",
-    ]
+        yield from pictures(record.trace, virtual=record.virtual, federated=record.federated)
 
 
 def section(picture: Picture, numbers: Iterator[int]) -> str:
     """Return a picture as HTML, with what it shows in words and numbers; `numbers` counts those of the page."""
-    plot, reading = "", f'<p class="reading">{_escape(picture.reading)}</p>'
-    if picture.figure is not None:
-        name, height = f"plot-{next(numbers)}", picture.figure.layout.height
-        data = embedded(picture.figure.to_json(engine="json"))
-        kind = "plot" if picture.wide else "plot narrow"
-        about = f'role="figure" aria-label="{_escape(picture.title)}" aria-describedby="{name}-reading"'
-        plot = (
-            f'<div class="scroll"><div class="{kind}" id="{name}" {about} style="height:{height}px"></div></div>'
-            f'<script type="application/json" id="{name}-data">{data}</script>'
-        )
-        reading = reading.replace("<p ", f'<p id="{name}-reading" ', 1)
-    return f"<section><h2>{_escape(picture.title)}</h2>{plot}{reading}{_numbers(picture)}</section>"
-
-
-def _numbers(picture: Picture) -> str:
-    """Return what a picture shows as a table, folded up; "" if it has none."""
-    if not picture.numbers:
-        return ""
-    heads, *rows = picture.numbers
-    head = "".join(f'<th scope="col">{_escape(each)}</th>' for each in heads)
-    body = "".join(f"<tr>{''.join(f'<td>{_escape(each)}</td>' for each in row)}</tr>" for row in rows)
-    table = f'<div class="table numbers"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
-    return f"<details><summary>The numbers as a table</summary>{table}</details>"
+    if picture.figure is None:
+        return str(macros().figure(picture))
+    data = Markup(embedded(picture.figure.to_json(engine="json")))
+    return str(macros().figure(picture, f"plot-{next(numbers)}", data))
 
 
 def _fact(record: RunRecord, key: str) -> str:
@@ -246,13 +186,10 @@ def _fact(record: RunRecord, key: str) -> str:
     return units.NOTHING if value is None else str(value)
 
 
-def _escape(value: object) -> str:
-    return html.escape(str(value))
-
-
 # The frame of the page
 
 POLICY = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; img-src data: blob:"
+_TEMPLATE = "runs/report/templates/page.html"
 
 
 def document(title: str, body: str, charts: bool = True) -> str:
@@ -262,25 +199,19 @@ def document(title: str, body: str, charts: bool = True) -> str:
         title: HTML-escaped already, as is the body.
         charts: the body has some, which need 5 MB of JavaScript.
     """
-    library, drawing = (_inside_script(get_plotlyjs()), SCRIPT) if charts else ("", "")
-    return f"""<!DOCTYPE html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta http-equiv="Content-Security-Policy" content="{POLICY}">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<title>{title}</title>
-<style>{STYLE}</style>
-<script>{library}</script>
-</head>
-<body>
-<main>
-{body}
-</main>
-<script>{drawing}</script>
-</body>
-</html>
-"""
+    return render_page(Markup(title), charts=charts, content=[Markup(body)])
+
+
+def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **values: Any) -> str:
+    """Render a stored page, with plotly.js if it has `charts`.
+
+    The default template takes a `lead` below the title, and `content`, a list of `Markup` and `Picture`. Templates
+    that extend it can use the shared macros as `parts`, and insert a picture with `figure(picture)`.
+    """
+    numbers = itertools.count(1)
+    library, script = (get_plotlyjs().replace("</script", "<\\/script"), SCRIPT) if charts else ("", "")
+    values |= {"policy": Markup(POLICY), "style": Markup(STYLE), "library": Markup(library), "script": Markup(script)}
+    return render(template, title=title, figure=lambda picture: Markup(section(picture, numbers)), **values)
 
 
 def embedded(value: Any) -> str:
@@ -289,7 +220,3 @@ def embedded(value: Any) -> str:
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     return text
-
-
-def _inside_script(code: str) -> str:
-    return code.replace("</script", "<\\/script")

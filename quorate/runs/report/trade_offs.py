@@ -19,7 +19,7 @@ class Finding(Protocol):
     """What was found out about a run besides its own records, such as `quorate.studies.leakage_report.Leakage`."""
 
     def tables(self, records: Sequence[RunRecord], found: Sequence[Any]) -> Iterable[tuple[Any, ...]]:
-        """Return tables on the findings about all runs: title, headings, rows, explanation and kind of marks."""
+        """Return tables on the findings about all runs: title and headings (HTML), rows, explanation, kind of marks."""
 
     def axes(self, found: Sequence[Any]) -> Iterable[tuple[str, Sequence[float | None]]]:
         """Return titles and values, one for each run, to draw the accuracy against."""

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-import html
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from markupsafe import Markup
+
 from quorate.core import units
 from quorate.core.errors import QuorateError
 from quorate.core.version import VERSION
-from quorate.runs.report.page import document
+from quorate.runs.report.markup import Styled, macros
+from quorate.runs.report.page import render_page
 from quorate.sites.officer.processing import moment
 
 Cell = str | None
 """A text, whose lines stay apart; None: it is missing, and only the site can say it."""
 
 _LONG = 20  # characters of a word that may be broken, as it would take the room of other columns
+_PARTS = "sites/officer/templates/parts.html"
 MISSING = "missing: please fill in"
 TERMS = {
     "training": "Several organisations train one model together. Each organisation's data stay with it: a computer"
@@ -43,7 +46,11 @@ TERMS = {
 
 def escaped(text: object) -> str:
     """Return a text as HTML, with its line breaks."""
-    return html.escape(str(text)).replace("\n", "<br>")
+    return str(_lines(text))
+
+
+def _lines(text: object) -> Markup:
+    return Markup("<br>").join(str(text).split("\n"))
 
 
 def require_html(to: Path) -> None:
@@ -63,27 +70,27 @@ def plain(text: str) -> str:
 
 def paragraph(text: str) -> str:
     """Return a paragraph."""
-    return f'<p class="reading">{escaped(text)}</p>' if text else ""
+    return str(macros().paragraph(_lines(text))) if text else ""
 
 
 def commands(lines: Sequence[str]) -> str:
     """Return commands to type."""
-    return f"<pre>{html.escape(chr(10).join(lines))}</pre>" if lines else ""
+    return str(macros().commands(lines))
 
 
 def warning(text: str) -> str:
     """Return a text that nobody should miss."""
-    return f'<div class="open">{escaped(text)}</div>' if text else ""
+    return str(macros(_PARTS).warning(_lines(text))) if text else ""
 
 
 def section(title: str, *parts: str) -> str:
     """Return a section; its parts are HTML."""
-    return f"<section><h2>{escaped(title)}</h2>{''.join(parts)}</section>"
+    return str(macros().section(_lines(title), Markup("".join(parts))))
 
 
 def listed(items: Sequence[str]) -> str:
     """Return a numbered list of steps; each is HTML."""
-    return f"<ol>{''.join(f'<li>{each}</li>' for each in items)}</ol>"
+    return str(macros(_PARTS).steps(map(Markup, items)))
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], kind: str = "") -> str:
@@ -92,27 +99,22 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], kind: str = "") 
     Args:
         kind: "facts": the first column names what stands in the others; "small": many columns.
     """
-    head = f"<thead><tr>{''.join(f'<th>{escaped(each)}</th>' for each in heads)}</tr></thead>" if heads else ""
-    body = "".join(f"<tr>{''.join(map(_cell, row))}</tr>" for row in rows)
-    return f'<div class="table text {kind}"><table>{head}<tbody>{body}</tbody></table></div>'
+    cells = [[_cell(text) for text in row] for row in rows]
+    return str(macros().table([_lines(head) for head in heads], cells, f"text {kind}"))
 
 
-def _cell(text: Cell) -> str:
+def _cell(text: Cell) -> str | Styled:
     if text is None:
-        return f'<td class="missing">{MISSING}</td>'
+        return Styled(MISSING, "missing")
     long = any(len(word) > _LONG for word in re.split(r"[\s-]", text))
-    return f'<td class="long">{escaped(text)}</td>' if long else f"<td>{escaped(text)}</td>"
+    return Styled(_lines(text), "long") if long else _lines(text)
 
 
 def bars(values: Mapping[str, float]) -> str:
     """Return a bar for each value, by its name."""
     most = max([*values.values(), 1e-9])
-    rows = "".join(
-        f'<tr><td>{escaped(name)}</td><td><div class="bar" style="width:{100 * value / most:.1f}%"></div></td>'
-        f"<td>{units.plain(value)}</td></tr>"
-        for name, value in values.items()
-    )
-    return f'<div class="table text bars"><table><tbody>{rows}</tbody></table></div>'
+    rows = [(_lines(name), 100 * value / most, units.plain(value)) for name, value in values.items()]
+    return str(macros(_PARTS).bars(rows))
 
 
 def terms(body: str) -> str:
@@ -134,9 +136,8 @@ def page(title: str, lead: str, parts: Sequence[str], annex: str = "") -> str:
     foot = f"Written by Quorate {VERSION} on {day(now.isoformat())} at {now:%H:%M}, from what this site has recorded."
     foot += " All times are in UTC (coordinated universal time). This page is no legal advice."
     lead += ". Technical terms are explained at the end."
-    head = f'<h1>{escaped(title)}</h1><p class="lead">{escaped(lead)}</p>'
-    whole = f'{_STYLE}{head}{body}{terms(body)}<p class="foot">{escaped(foot)}</p>{annex}'
-    return document(escaped(title), whole, charts=False)
+    values = {"heading": _lines(title), "lead": _lines(lead), "content": Markup(body + terms(body)), "foot": foot}
+    return render_page(title, "sites/officer/templates/page.html", charts=False, annex=Markup(annex), **values)
 
 
 def day(time: str) -> str:
@@ -167,36 +168,3 @@ def number(amount: int, what: str) -> str:
     """Return a number of things, such as "1 row" or "1,200 rows"."""
     plural = "people" if what == "person" else f"{what}s"
     return f"{units.count(amount)} {what if amount == 1 else plural}"
-
-
-_STYLE = """<style>
-main { max-width: 900px; }
-h1, td, dd, .lead { unicode-bidi: isolate; }
-.text td:last-child { font-size: inherit; }
-.text td:first-child { overflow-wrap: normal; min-width: 0; }
-.text td.long { overflow-wrap: anywhere; }
-.text th { text-align: left; white-space: normal; }
-.facts td:first-child { width: 30%; color: #4a525d; }
-.small table { font-size: 12.5px; }
-.small td, .small th { padding: 5px 6px; }
-.bars td { border: 0; padding: 2px 8px; }
-.bars td:first-child { width: 9em; }
-.bars td:last-child { width: 5em; text-align: right; }
-.bar { background: #0072b2; height: 12px; print-color-adjust: exact; }
-td.missing { color: #b3341b; font-style: italic; }
-h3 { font-size: 15px; margin: 16px 0 2px; }
-ol { margin: 6px 0 0; padding-left: 22px; }
-li { margin: 0 0 10px; }
-.foot { color: #59616d; font-size: 13px; }
-@page { size: A4; margin: 16mm 15mm; }
-@media print {
-  body { background: white; font-size: 10.5pt; }
-  main { max-width: none; padding: 0; }
-  section { border: 0; border-radius: 0; padding: 0; margin: 0 0 16px; }
-  h2, h3 { break-after: avoid; }
-  tr, li, .open, .bad { break-inside: avoid; }
-  thead { display: table-header-group; }
-  .table { overflow: visible; }
-  .annex { break-before: page; }
-}
-</style>"""

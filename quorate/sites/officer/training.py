@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from markupsafe import Markup
+
 from quorate.core import units
 from quorate.core.files import typed
 from quorate.core.settings import PrivacySettings
@@ -131,9 +133,9 @@ def _protection(subject: Subject, found: Processing) -> str:
     return page.section(
         "Measures that protect people",
         page.table((), rows, "facts"),
-        "<h3>Promised and measured</h3>",
+        Markup("<h3>Promised and measured</h3>"),
         *_measured(subject.site.setup.data, found),
-        "<h3>Limits of this site</h3>",
+        Markup("<h3>Limits of this site</h3>"),
         subject.limits(),
     )
 
@@ -260,4 +262,4 @@ def _annex(found: Processing) -> str:
     note = page.paragraph(f"{number(more, 'more message')} in the file beside this page." if more else "")
     heads = ("When", "Round", "Kind", "Bytes", "Fingerprint")
     inner = page.section("Annex: messages that left this site", page.table(heads, rows, "small"), note)
-    return f'<div class="annex">{inner}</div>'
+    return Markup('<div class="annex">{}</div>').format(Markup(inner))

@@ -9,16 +9,14 @@ import re
 import time
 from collections.abc import Sequence
 from datetime import datetime
-from functools import cache
 from pathlib import Path
 from typing import Any
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from quorate.core import units
 from quorate.core.log import Problem
 from quorate.runs.federation.live_table import duration
+from quorate.runs.report.markup import environment, render
 
 _FOLDER = Path(__file__).with_name("templates")
 _CODE = re.compile("`([^`]+)`")
@@ -38,30 +36,10 @@ POLICY = (
 )
 
 
-@cache
-def _environment() -> Environment:
-    made = Environment(
-        loader=FileSystemLoader(_FOLDER),
-        autoescape=True,
-        undefined=StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    )
-    made.filters |= {
-        "when": when,
-        "short": short,
-        "size": units.size,
-        "count": units.count,
-        "duration": duration,
-        "chart": chart,
-        "key": key,
-    }
-    return made
-
-
 def rendered(template: str, **values: Any) -> Markup:
     """Return a template's HTML; `Markup` alone is inserted as it is, all other text is escaped."""
-    return Markup(_environment().get_template(template).render(values))
+    environment().filters.update(when=when, short=short, duration=duration, chart=chart, key=key)
+    return Markup(render(f"sites/pages/templates/{template}", **values))
 
 
 def document(title: str, content: Markup, said: str = "") -> str:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import html
-import itertools
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
+from markupsafe import Markup
 from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
 from quorate.runs.report.figures import COLOURS, Picture, frame
-from quorate.runs.report.page import document, section, written
+from quorate.runs.report.markup import Styled, macros
+from quorate.runs.report.page import render_page, written
 from quorate.runs.report.table import printable
 from quorate.studies.advice.costs import OBJECTIVES, Objective, objectives_of
 from quorate.studies.advice.search import Advice, Outcome
@@ -134,19 +135,18 @@ def write(advice: Advice, to: Path) -> Path:
     Raises:
         QuorateError: if it can't be written.
     """
-    title, numbers = f"How to train {advice.recipe.name}", itertools.count(1)
+    title = f"How to train {advice.recipe.name}"
     goal = f"{advice.goal}" if advice.given else f"{advice.goal}, which the recipe reaches as it is"
     lead = f"{advice.recipe.workers} machines; goal: {goal}; least {_objectives(advice)[advice.least].title}"
-    parts = [f'<h1>{html.escape(title)}</h1>\n<p class="lead">{html.escape(lead)}</p>']
-    parts += [_ranking(advice), *(section(picture, numbers) for picture in [trade_off(advice)]), _rest(advice)]
-    return written(document(html.escape(title), "\n".join(parts)), to)
+    return written(render_page(title, lead=lead, content=[_ranking(advice), trade_off(advice), _rest(advice)]), to)
 
 
 def _ranking(advice: Advice) -> str:
     rows = [
         [f"{place}. {one.strategy.name}", *_cells(advice, one)] for place, one in enumerate(advice.ranking, start=1)
     ]
-    return _section("Ranking", ["strategy", *_heads(advice)], rows, " ".join(reasons(advice)), best=True)
+    marked = [[Styled(text, "best") for text in rows[0]], *rows[1:]]
+    return Markup(macros().table_section("Ranking", ["strategy", *_heads(advice)], marked, [" ".join(reasons(advice))]))
 
 
 def _rest(advice: Advice) -> str:
@@ -164,21 +164,8 @@ def _rest(advice: Advice) -> str:
         "Stopped: the simulation ended when it had cost more than the best by a margin. Forecast: what the strategy"
         " costs at least, if it learns as fast as the quickest; that was too much for a simulation."
     )
-    return _section("Other strategies", ["strategy", objective.title, "why not"], rows, reading)
-
-
-def _section(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]], reading: str, best: bool = False) -> str:
-    """Return a table with its explanation; `best` marks the first row, and other tables hold text."""
-    aligned = "" if best else ' style="text-align: left"'
-    head = "".join(f"<th{aligned}>{html.escape(each)}</th>" for each in heads)
-    body = ""
-    for place, row in enumerate(rows):
-        mark = ' class="best"' if best and place == 0 else ""
-        body += f"<tr>{''.join(f'<td{mark}>{html.escape(each)}</td>' for each in row)}</tr>"
-    kind = "table" if best else "table text"
-    inside = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-    text = f'<p class="reading">{html.escape(reading)}</p>' if reading else ""
-    return f'<section><h2>{html.escape(title)}</h2><div class="{kind}">{inside}</div>{text}</section>'
+    heads, left = ["strategy", objective.title, "why not"], {"style": "text-align: left"}
+    return Markup(macros().table_section("Other strategies", heads, rows, [reading], "text", left))
 
 
 def trade_off(advice: Advice) -> Picture:

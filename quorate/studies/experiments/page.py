@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import html
-import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from markupsafe import Markup
+
 from quorate.core import units
 from quorate.runs.report.figures import COLOURS, Picture, frame
 from quorate.runs.report.figures import curves as learning_curves
-from quorate.runs.report.page import document, section, written
+from quorate.runs.report.markup import Styled, macros
+from quorate.runs.report.page import render_page, written
 from quorate.runs.report.run_record import load
 from quorate.runs.report.table import Cell
 from quorate.studies.experiments.experiment import Experiment, Row
@@ -29,24 +31,23 @@ def write(found: Experiment, title: str, to: Path) -> Path:
     Raises:
         QuorateError: if it can't be written.
     """
-    numbers = itertools.count(1)
     seeds = max(len(row.outcomes) for row in found.rows)
     trained = f"Each was trained {seeds} times, with other random seeds." if seeds > 1 else "Each was trained once."
-    parts = [f'<h1>{_escape(title)}</h1>\n<p class="lead">{_escape(headline(found))} {trained}</p>']
     heads, rows = cells(found)
-    parts += [section(each, numbers) for each in (intervals(found), *by_value(found)) if each.figure is not None]
-    parts.append(_table("Results", heads, rows, _READING, [*notes(found)]))
+    content: list[Picture | Markup] = [each for each in (intervals(found), *by_value(found)) if each.figure is not None]
+    content.append(macros().table_section("Results", heads, _mark(rows), [_READING, *notes(found)], "plain"))
     if found.differences:
-        parts.append(_table("Differences", ["", "mean", PERCENT, ""], [*_differences(found)], _OF_DIFFERENCES))
+        heads, marked = ["", "mean", PERCENT, ""], _mark(_differences(found))
+        content.append(macros().table_section("Differences", heads, marked, [_OF_DIFFERENCES], "plain"))
     drawn = curves(found)
-    parts += [section(drawn, numbers)] if drawn.figure is not None else []
-    return written(document(_escape(title), "\n".join(parts)), to)
+    content += [drawn] if drawn.figure is not None else []
+    return written(render_page(title, lead=f"{headline(found)} {trained}", content=content), to)
 
 
 def sketch(found: Experiment) -> str:
     """Return headline and results as HTML, for a notebook."""
     heads, rows = cells(found)
-    return f"<p>{_escape(headline(found))}</p>" + _cells(heads, rows)
+    return str(Markup("<p>{}</p>").format(headline(found)) + macros().table(heads, _mark(rows), "plain"))
 
 
 _READING = (
@@ -63,25 +64,12 @@ _OF_DIFFERENCES = (
 
 
 def _escape(text: str) -> str:
+    """Escape a label for Plotly, which interprets some tags."""
     return html.escape(text, quote=False)
 
 
-def _table(
-    title: str, heads: Sequence[str], rows: Sequence[Sequence[Cell]], reading: str, lines: Sequence[str] = ()
-) -> str:
-    texts = "".join(f'<p class="reading">{_escape(each)}</p>' for each in [reading, *lines])
-    return f"<section><h2>{title}</h2>{_cells(heads, rows)}{texts}</section>"
-
-
-def _cells(heads: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
-    head = "".join(f"<th>{_escape(each)}</th>" for each in heads)
-    body = "".join(
-        f"<tr>{''.join(f'<td{_BEST * each.best}>{_escape(each.text)}</td>' for each in row)}</tr>" for row in rows
-    )
-    return f'<div class="table plain"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
-
-
-_BEST = ' class="best"'
+def _mark(rows: Iterable[Sequence[Cell]]) -> list[list[str | Styled]]:
+    return [[Styled(cell.text, "best") if cell.best else cell.text for cell in row] for row in rows]
 
 
 def _differences(found: Experiment) -> Iterator[list[Cell]]:

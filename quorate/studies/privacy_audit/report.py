@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import base64
 import html
-import itertools
 import re
-import struct
-import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from rich import box
 from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
 from quorate.runs.report.figures import COLOURS, Picture, frame
-from quorate.runs.report.page import document, section, written
-from quorate.runs.report.theme import themed
+from quorate.runs.report.markup import Styled
+from quorate.runs.report.page import render_page, written
 
 Record = Mapping[str, Any]
 """A finding: attack, party, target, measure, value, chance, low, high, and maybe samples."""
@@ -43,9 +42,6 @@ class Column:
     facts: Mapping[str, Any]
     toml: str = field(default="", repr=False)
     bounds: Sequence[Record] = ()
-
-
-_HEADS = ("who", "learns", "attack", "measure", "result", "guessing")
 
 
 def table(columns: Sequence[Column]) -> Table:
@@ -178,25 +174,24 @@ def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[st
         advice: what to change in the recipe, as TOML.
         notes: what is to be known besides, plain text.
     """
-    lead = "<br>".join(_escape(f"{each.title}: {summary(each.facts)}") for each in columns)
-    kind = "open" if _leaks(columns[0]) else "good"
-    told = f'<div class="{kind}"><b>{_escape(conclusion(columns, advice))}</b></div>'
-    parts = [f'<h1>{_escape(title)}</h1><p class="lead">{lead}</p>{told}', _results(columns)]
-    numbers = itertools.count(1)
-    parts += [section(_of_bounds(column), numbers) for column in columns if column.bounds]
-    parts += [_pictures(columns, row) for row in _best(columns)]
-    if advice:
-        parts.append(f"<section><h2>What to change in the recipe</h2><pre>{_escape(advice)}</pre></section>")
-    if notes:
-        parts.append(
-            f"<section><h2>Notes</h2>{''.join(f'<p class=reading>{_escape(each)}</p>' for each in notes)}</section>"
-        )
-    parts += [
-        f"<section><details><summary>{_escape(column.title)}, with all defaults</summary>"
-        f"<pre>{_escape(column.toml)}</pre></details></section>"
-        for column in columns
-    ]
-    return written(document(_escape(title), themed(_STYLE) + "".join(parts)), to)
+    best = _best(columns)
+    page = render_page(
+        title,
+        "studies/privacy_audit/templates/page.html",
+        columns=columns,
+        lead=[f"{each.title}: {summary(each.facts)}" for each in columns],
+        leaks=_leaks(columns[0]),
+        conclusion=conclusion(columns, advice),
+        best=[_line(row) for row in best],
+        every=[(column.title, [_line([each]) for each in column.findings]) for column in columns],
+        bounds=[_of_bounds(column) for column in columns if column.bounds],
+        recovered=[(f"{row[0]['party']}: {row[0]['target']}", _recovered(columns, row)) for row in best],
+        mark=_mark,
+        png=_png,
+        advice=advice,
+        notes=notes,
+    )
+    return written(page, to)
 
 
 def _of_bounds(column: Column) -> Picture:
@@ -240,58 +235,23 @@ def _of_bounds(column: Column) -> Picture:
     return Picture(f"Membership inference and its bounds, {column.title}", figure, reading, numbers=[heads, *rows])
 
 
-def _results(columns: Sequence[Column]) -> str:
-    heads = ["who", "learns", "attack", "measure", *(column.title for column in columns), "guessing"]
-    reading = (
-        "The result of the best attack; in brackets, the 95 % confidence interval of the mean over several updates."
-        " Guessing: what the same party reaches without having seen anything of the run. Red: better than guessing, in"
-        " the mean or by a sample that is recovered exactly. Stronger attacks may exist, so a result is a lower limit"
-        " of what the run reveals. Below: the best recovered samples, beside the true ones; in rows of a table, bold"
-        " values are right, and red ones are, besides, not those that most people have."
-    )
-    best = _html_table(heads, "".join(_line(row) for row in _best(columns)))
-    every = "".join(_every(column) for column in columns)
-    return _section("What each party learns", f'{best}<p class="reading">{reading}</p>{every}')
-
-
-def _every(column: Column) -> str:
-    """Return the results of all attacks, folded up."""
-    table = _html_table(_HEADS, "".join(_line([each]) for each in column.findings))
-    return f"<details><summary>All attacks on {_escape(column.title)}</summary>{table}</details>"
-
-
-def _line(row: Sequence[Any]) -> str:
-    """Return findings side by side as a line of a table."""
+def _line(row: Sequence[Any]) -> list[str | Styled]:
+    """Return findings side by side as a row of a table."""
     first = row[0]
     measure, _, unit = first["measure"].partition(", ")
-    cells = [first["party"], first["target"], _attack(first), measure]
-    line = "".join(f"<td>{_escape(each)}</td>" for each in cells)
+    line = [first["party"], first["target"], _attack(first), measure]
     for each in row:
         kind = "leak" if each is not None and each["leaks"] else "safe"
         value = units.NOTHING if each is None else amount(each["value"], unit)
         limit = f" ({_limit(each)} by differential privacy)" if _limit(each) else ""
-        line += f'<td class="{kind}">{_escape(value)} {_escape(interval(each) + limit)}</td>'
-    return f"<tr>{line}<td>{_escape(amount(first['chance'], unit))}</td></tr>"
+        line.append(Styled(f"{value} {interval(each)}{limit}", kind))
+    return [*line, amount(first["chance"], unit)]
 
 
-def _html_table(heads: Sequence[str], body: str) -> str:
-    head = "".join(f"<th>{_escape(each)}</th>" for each in heads)
-    return f'<div class="table audit"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
-
-
-def _section(title: str, inner: str) -> str:
-    return f"<section><h2>{_escape(title)}</h2>{inner}</section>"
-
-
-def _pictures(columns: Sequence[Column], row: Sequence[Any]) -> str:
-    """Return the samples of a row of the table; "" if it has none."""
-    first = row[0]
-    inner = "".join(
-        f'<p class="reading">{_escape(_caption(column, each))}</p>{_samples(each["samples"], each["leaks"])}'
-        for column, each in zip(columns, row, strict=True)
-        if each is not None and "samples" in each
-    )
-    return _section(f"{first['party']}: {first['target']}", inner) if inner else ""
+def _recovered(columns: Sequence[Column], row: Sequence[Any]) -> list[tuple[str, Record]]:
+    """Return the findings of a row that have recovered samples, each with its caption."""
+    found = zip(columns, row, strict=True)
+    return [(_caption(column, each), each) for column, each in found if each is not None and "samples" in each]
 
 
 def _caption(column: Column, each: Record) -> str:
@@ -299,78 +259,23 @@ def _caption(column: Column, each: Record) -> str:
     return f"{column.title}: {each['target']}, by {each['attack']}, {measure} {amount(each['value'], unit)}"
 
 
-def _samples(samples: Mapping[str, Any], leaks: bool) -> str:
-    """Return recovered samples below the true ones, as images or rows of a table."""
-    if "rows" in samples:
-        return _rows(samples["rows"], samples.get("frequent", {}) if leaks else None)
-    strips = ""
-    for name in ("true", "recovered"):
-        images = "".join(f'<img alt="{name}" src="{_png(pixels, samples["shape"])}">' for pixels in samples[name])
-        strips += f'<div class="strip"><span>{name}</span>{images}</div>'
-    return strips
-
-
-def _rows(pairs: Sequence[tuple[Mapping[str, str], Mapping[str, str]]], frequent: Mapping[str, str] | None) -> str:
-    """Return rows of a table, each true one above the recovered one.
-
-    Args:
-        frequent: what is right by guessing, by column; None if the attack was no better.
-    """
-    lines = ""
-    for true, recovered in pairs:
-        cells = "".join(f"<td>{_escape(value)}</td>" for value in true.values())
-        lines += f"<tr><td>true</td>{cells}</tr>"
-        cells = ""
-        for name, value in recovered.items():
-            guessed = frequent is None or value == frequent.get(name)
-            kind = "wrong" if value != true.get(name) else "right" if guessed else "leak"
-            cells += f'<td class="{kind}">{_escape(value)}</td>'
-        lines += f'<tr class="recovered"><td>recovered</td>{cells}</tr>'
-    heads = "".join(f"<th>{_escape(name)}</th>" for name in ("", *pairs[0][0]))
-    return f'<div class="table rows"><table><thead><tr>{heads}</tr></thead><tbody>{lines}</tbody></table></div>'
+def _mark(finding: Record, true: Mapping[str, str], recovered: Mapping[str, str]) -> Iterator[Styled]:
+    """Yield the values of a recovered row: wrong, right as by guessing, or leaked."""
+    for name, value in recovered.items():
+        guessed = not finding["leaks"] or value == finding["samples"].get("frequent", {}).get(name)
+        yield Styled(value, "wrong" if value != true.get(name) else "right" if guessed else "leak")
 
 
 def _png(pixels: str, shape: Sequence[int]) -> str:
-    """Return an image as a URL that holds it.
-
-    Source: W3C, "Portable Network Graphics (PNG) specification", 2nd edition, 2003, sections 5 and 11.
+    """Return an image as a data URL.
 
     Args:
         pixels: bytes in base64, in the order of the shape.
         shape: channels (1 or 3), height, width.
     """
-    channels, height, width = shape
-    content = base64.b64decode(pixels)
-    plane = height * width
-    interleaved = bytes(content[c * plane + i] for i in range(plane) for c in range(channels))
-    lines = b"".join(
-        b"\0" + interleaved[i : i + width * channels] for i in range(0, len(interleaved), width * channels)
-    )
+    from PIL import Image
 
-    def chunk(kind: bytes, data: bytes) -> bytes:
-        return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
-
-    head = struct.pack(">IIBBBBB", width, height, 8, 0 if channels == 1 else 2, 0, 0, 0)
-    file = b"\x89PNG\r\n\x1a\n" + chunk(b"IHDR", head) + chunk(b"IDAT", zlib.compress(lines)) + chunk(b"IEND", b"")
-    return f"data:image/png;base64,{base64.b64encode(file).decode()}"
-
-
-def _escape(value: object) -> str:
-    return html.escape(str(value))
-
-
-_STYLE = """<style>
-.audit td, .audit th, .rows td, .rows th { text-align: left; white-space: normal; }
-.audit td:last-child, .rows td:last-child { font-family: inherit; font-size: inherit; }
-.rows table { font-size: 13px; margin: 0 0 12px; }
-.rows td { padding: 3px 8px; border: 0; }
-.rows td:first-child { white-space: nowrap; color: #59616d; }
-.rows .recovered td { border-bottom: 1px solid #dfe2e7; padding-bottom: 8px; }
-td.leak { color: #b3341b; font-weight: 600; }
-td.safe { color: #00664a; }
-td.right { font-weight: 600; }
-td.wrong { color: #8a919b; }
-.strip { display: flex; align-items: center; gap: 8px; margin: 6px 0; }
-.strip span { width: 80px; color: #59616d; }
-.strip img { width: 84px; height: 84px; image-rendering: pixelated; border: 1px solid #dfe2e7; }
-</style>"""
+    values = np.frombuffer(base64.b64decode(pixels), np.uint8).reshape(shape)
+    file = BytesIO()
+    Image.fromarray(values[0] if len(values) == 1 else values.transpose(1, 2, 0)).save(file, "PNG")
+    return f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"

@@ -89,6 +89,12 @@ def test_a_failed_run_shows_its_error_first(tmp_path):
     assert text.index("rank 3 left at step 91") < text.index("<h2>Facts")
 
 
+def test_a_diverged_run_says_so(tmp_path):
+    folder = write_run(tmp_path / "a", steps=1, with_trace=False)
+    (folder / "metrics.jsonl").write_text('{"step": 1, "clock_seconds": 1, "bytes": 1, "test_loss": null}\n')
+    assert "<b>This run diverged.</b>" in body(write_report([folder], tmp_path / "report.html"))
+
+
 def test_a_run_that_was_stopped_is_no_failure(tmp_path):
     folder = write_run(tmp_path / "a", status="stopped", error="an operator has stopped the server", result=None)
     text = body(write_report([folder], tmp_path / "report.html"))

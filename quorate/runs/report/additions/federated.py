@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from html import escape
 
 from quorate.core import units
 from quorate.runs.report import federation
 from quorate.runs.report.figures import Picture
+from quorate.runs.report.markup import macros
 from quorate.runs.report.rounds import MEASURES, compared, rounds
 from quorate.runs.report.run_record import RunRecord
 
@@ -30,20 +30,18 @@ def _compared(record: RunRecord) -> str:
     found = compared(record.facts)
     if found is None:
         return ""
-    heads = "".join(f"<th>{name.replace('_', ' ')}</th>" for name in ("", *MEASURES))
-    body = ""
-    for name, row in found.rows.items():
-        values = [units.count(row.get(key)) if key == "clients" else units.share(row.get(key)) for key in MEASURES]
-        body += f"<tr><td>{name}</td>{''.join(f'<td>{value}</td>' for value in values)}</tr>"
+    heads = [name.replace("_", " ") for name in ("", *MEASURES)]
+    rows = [
+        [name, *(units.count(row.get(key)) if key == "clients" else units.share(row.get(key)) for key in MEASURES)]
+        for name, row in found.rows.items()
+    ]
     reading = (
         f"{found.measure} of the federated model, of local-only training (`alone`: each client on its own data), and of"
         f" centralised training (`pooled`: on all data in one place). Each client is tested on {found.tested_on}. The"
         " deciles are the means over the tenth of the clients with the worst and the best results."
     )
-    notes = "".join(f'<p class="reading">{escape(note)}</p>' for note in found.notes)
-    table = f'<div class="table"><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div>'
     title = "Federated, local-only and centralised training"
-    return f'<section><h2>{title}</h2>{table}<p class="reading">{escape(reading)}</p>{notes}</section>'
+    return str(macros().table_section(title, heads, rows, [reading, *found.notes]))
 
 
 def _readers(record: RunRecord) -> str:
@@ -51,8 +49,6 @@ def _readers(record: RunRecord) -> str:
     parties = record.facts.get("readers")
     if not isinstance(parties, dict) or not parties:
         return ""
-    rows = "".join(f"<tr><td>{escape(who)}</td><td>{escape(what)}</td></tr>" for who, what in parties.items())
     used = [len(each.fates["accepted"]) for each in rounds(record.folder)]
-    reading = f'<p class="reading">The smallest of {len(used)} rounds had {min(used)} updates.</p>' if used else ""
-    table = f'<div class="table text"><table><tbody>{rows}</tbody></table></div>'
-    return f"<section><h2>Who could read what</h2>{table}{reading}</section>"
+    notes = [f"The smallest of {len(used)} rounds had {min(used)} updates."] if used else []
+    return str(macros().table_section("Who could read what", (), parties.items(), notes, "text"))

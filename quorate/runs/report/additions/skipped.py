@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from html import escape
 
+from quorate.runs.report.markup import macros
 from quorate.runs.report.run_record import RunRecord
 
 
 def tables(record: RunRecord) -> Iterator[str]:
     """Yield how many there were, and the first ones."""
-    heads = "".join(f"<th>{name}</th>" for name in ("data", "left out", "of", "the first ones"))
-    rows = ""
-    for name, found in record.facts["skipped"].items():
-        values = (name, *(found.get(key) for key in ("count", "of", "first")))
-        rows += f"<tr>{''.join(f'<td>{escape(str(value))}</td>' for value in values)}</tr>"
-    table = f'<div class="table text"><table><thead><tr>{heads}</tr></thead><tbody>{rows}</tbody></table></div>'
-    yield f"<section><h2>Damaged samples</h2>{table}</section>"
+    rows = [
+        [name, *(str(found.get(key)) for key in ("count", "of", "first"))]
+        for name, found in record.facts["skipped"].items()
+    ]
+    yield str(
+        macros().table_section("Damaged samples", ("data", "left out", "of", "the first ones"), rows, kind="text")
+    )

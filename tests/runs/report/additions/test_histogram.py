@@ -71,7 +71,7 @@ def test_a_report_shows_what_was_noted_and_nothing_else(tmp_path):
     assert "Energy lost by top-k" not in write_report([run], tmp_path / "without.html").read_text()
     write_lines(run, [randn(1, 50)[0]])
     text = write_report([run], tmp_path / "with.html").read_text()
-    for title in ("Magnitudes of the update&#x27;s entries", "Shape of the distribution", "Energy lost by top-k"):
+    for title in ("Magnitudes of the update&#39;s entries", "Shape of the distribution", "Energy lost by top-k"):
         assert title in text
 
 
