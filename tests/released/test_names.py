@@ -31,13 +31,7 @@ def listed(*files: Path) -> dict[str, set[str]]:
     return found
 
 
-DROPPED = listed(HERE / "dropped.txt")
-"""Names that only Quorate itself could use, and for which nothing of today can stand."""
-RELEASED = {
-    module: names - DROPPED.get(module, set())
-    for module, names in listed(*HERE.glob("v*/names.txt")).items()
-    if not names or names != DROPPED.get(module)
-}
+RELEASED = listed(*HERE.glob("v*/names.txt"))
 """The names of all releases."""
 OPTIONAL = {"cryptography", "flwr", "grpc", "torchft", "triton"}
 """Packages of extras; without them, modules that import them are compared with their source."""
@@ -130,5 +124,5 @@ def missing() -> Iterator[str]:
 @pytest.mark.timeout(900)
 def test_every_path_and_public_name_of_a_release_gives_todays_object():
     lines = list(missing())
-    hint = "hint: names that only Quorate itself could use may go to tests/released/dropped.txt instead"
+    hint = "hint: if nothing of today accepts the same calls, write an adapter in a file `_deprecated.py`"
     assert not lines, "\n".join(["old names are lost; in quorate/core/old_names.txt:", *lines, hint])
