@@ -128,6 +128,8 @@ async def easgd(
             update.at(step), parameters, gradient, optimizer_state, factor, donate=True
         )
         if due:
+            if training.old_rules:  # versions 0.1 and 0.2 took the elastic force after the gradient step
+                before = parameters
             context = StepContext(step, node.rank, node.size, training.rand)
             if asynchronous:
                 fetched, codec_state = await exchange_with_center(node, exchange, before, codec_state, context)

@@ -144,9 +144,9 @@ class ElasticMember:
             RunError: if this worker can't continue.
         """
         exchange = exchange_of(self.recipe, None, self.training, self._facts)
-        program = program_of(
-            self.recipe, None, self.training, exchange, on_update=self._updated, on_scores=self._scored
-        )
+        callbacks: dict[str, Any] = {"on_update": self._updated, "on_scores": self._scored}
+        old_rules = run_folder.has_old_rules(self._facts)
+        program = program_of(self.recipe, None, self.training, exchange, old_rules=old_rules, **callbacks)
         with self._registered():
             self._engine.run(program)
 

@@ -25,6 +25,7 @@ from quorate.runs.observers import observed
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.training.prepared import PreparedTask
+from quorate.training.training import Training
 
 Log = Callable[[str], None]
 _FEWER_ATTACKERS = "a smaller `f` in [adversary], or a code or an [aggregator] that withstands more"
@@ -54,6 +55,8 @@ def program_of(
     training: PreparedTask,
     exchange: Exchange | None = None,
     settings: Mapping[str, Any] | None = None,
+    *,
+    old_rules: bool = False,
     **callbacks: Any,
 ) -> Program:
     """Return a recipe's program with what it needs on each node.
@@ -62,8 +65,11 @@ def program_of(
         size: number of ranks; None if it changes in the run.
         exchange: in place of `exchange_of`.
         settings: of the program, in place of the recipe's.
+        old_rules: whether the program continues a run of version 0.1 or 0.2; see `run_folder.has_old_rules`.
         callbacks: of the exchange.
     """
+    if old_rules and isinstance(training, Training):
+        training.old_rules = True
     exchange = exchange_of(recipe, size, training) if exchange is None else exchange
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
@@ -148,7 +154,8 @@ class OpenRun:
         size = None if self.members_change else self.size
         if exchange is None:
             exchange = exchange_of(self.recipe, size, self.training, self.facts)
-        return program_of(self.recipe, size, self.training, exchange, **record.callbacks)
+        old_rules = run_folder.has_old_rules(run_folder.read(self.where))
+        return program_of(self.recipe, size, self.training, exchange, old_rules=old_rules, **record.callbacks)
 
     @contextmanager
     def recorded(

@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from quorate.core.errors import RecipeError, RunError
+from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.core.memory import keep_freed_memory
 from quorate.core.registry import typed
 from quorate.runs import engines, run_folder, workloads
@@ -164,6 +165,9 @@ def resume(
     if run_folder.is_over(where):
         return run_folder.recorded_result(where)
     chosen, folder = engines.of(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
+    if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
+        why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
+        warnings.warn(f"{why}: it continues, but may not end with that version's bits", QuorateWarning, stacklevel=2)
     if size is not None and size != facts["workers"]:
         chosen.resize(where, size, log)
     workers, recipe = int(run_folder.read(where)["workers"]), run_folder.recipe_of(where)

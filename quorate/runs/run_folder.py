@@ -34,6 +34,7 @@ import math
 import platform
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -43,10 +44,11 @@ from torch import Tensor
 
 from quorate.core import checkpoint, locks
 from quorate.core.errors import QuorateError, RunError, Stopped
-from quorate.core.files import typed, write_atomically, write_json
+from quorate.core.files import parsed_toml, typed, write_atomically, write_json
+from quorate.core.settings import RecordSettings, checked
 from quorate.core.version import VERSION
 from quorate.runs import workloads
-from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.runs.recipe.recipe import Recipe, parse, resolve
 
 PROOF = "proof"
 """Where `run.json` holds the settings of a proof."""
@@ -235,8 +237,18 @@ def read(folder: Path) -> dict[str, Any]:
     return facts
 
 
+def has_old_rules(facts: Mapping[str, Any]) -> bool:
+    """Return whether a run began with version 0.1 or 0.2, which both wrote `0.1.0.dev0` into `run.json`.
+
+    Such a run continues by the rules of these versions: asynchronous workers wait for one another at each checkpoint,
+    programs that keep a replica on each worker count all workers alike, and `easgd` takes the elastic force after the
+    gradient step.
+    """
+    return facts.get("quorate") == "0.1.0.dev0"
+
+
 def recipe_of(folder: Path) -> Recipe:
-    """Read the recipe that a run's folder holds.
+    """Read the recipe that a run's folder holds; with `has_old_rules`, its `barrier` is the interval of checkpoints.
 
     Raises:
         QuorateError: if it is not a run folder, or its recipe can't be read any more.
@@ -246,7 +258,16 @@ def recipe_of(folder: Path) -> Recipe:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise RunError(f"`{folder / 'recipe.toml'}` can't be read: {error}") from error
-    return parse(text, facts["recipe"], Path(facts["recipe_folder"]))
+    recipe = parse(text, facts["recipe"], Path(facts["recipe_folder"]))
+    # The clients of a federation read recipes of their own, whose `barrier` must be the server's.
+    if not has_old_rules(facts) or facts["engine"] == "federation" or recipe.plan(recipe.workers).barrier == 1:
+        return recipe
+    whole = parsed_toml(text)
+    record = checked("record", RecordSettings, whole.get("record", {}))
+    whole["program"].setdefault("barrier", record.checkpoint or recipe.steps)
+    recipe = resolve(whole, recipe.name, recipe.folder)
+    # These versions also evaluated between two barriers, and the messages for that change a result.
+    return replace(recipe, record=recipe.record.model_copy(update={"evaluate": record.evaluate}))
 
 
 def recorded_result(folder: Path) -> dict[str, Any]:

@@ -56,6 +56,8 @@ class Training:
     """Whether some workers begin a step before others have ended the last one, so that each counts its bytes."""
     in_loop: ClassVar[bool] = False
     """Whether a user's own loop computes gradients and updates, so that a program can't try them."""
+    old_rules = False
+    """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
 
     def __init__(
         self, task: Task, partition: Partition, size: int, rand: Rand, device: torch.device | str = "cpu"
@@ -106,7 +108,7 @@ class Training:
     @property
     def replica_weights(self) -> Sequence[float] | None:
         """The weights for programs whose workers hold different parameters; None if sizes differ by one sample."""
-        return self.weights if max(self._sizes) - min(self._sizes) > 1 else None
+        return self.weights if max(self._sizes) - min(self._sizes) > 1 and not self.old_rules else None
 
     def relative_weight(self, rank: int) -> float:
         """Return a worker's weight over the mean weight, by which a program without weighted averages scales steps."""

@@ -108,6 +108,7 @@ class _LoopTraining:
     """
 
     in_loop: ClassVar[bool] = True
+    old_rules: ClassVar[bool] = False
     any_data: ClassVar[bool] = False
     smallest_batch: ClassVar[int] = 1
 

@@ -138,7 +138,8 @@ def _work(
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
         recorder = ClientRecorder(folder, training, trace, participation)
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
-        parameters = node.run(program_of(recipe, recipe.workers, training)(node))
+        old_rules = run_folder.has_old_rules(run_folder.read(folder))
+        parameters = node.run(program_of(recipe, recipe.workers, training, old_rules=old_rules)(node))
         run_folder.save_parameters(folder, parameters, training.layout, training.untrained(parameters))
         measures = recorder.measure(parameters) if rank == 0 else {}
         digest = run_folder.sha256(*training.layout.views(parameters).values())
