@@ -77,6 +77,7 @@ def find_source() -> tuple[str, bool]:
     host = re.sub(r"^(?!git@[^@]*$).*@", "", parts.netloc)  # the user `git` is no secret, and SSH needs it
     url = f"{parts.scheme}://{host}{parts.path}"  # without the query, which can hold a token
     if vcs := record.get("vcs_info"):
+        url = url.replace("file:///", "file://localhost/")  # pip 23 rejects `name @ git+file:///`
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
     if "subdirectory" in record:
         url += f"#subdirectory={record['subdirectory']}"

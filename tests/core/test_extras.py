@@ -62,7 +62,7 @@ GIT = {"vcs_info": {"vcs": "git", "commit_id": "12ab", "requested_revision": "ma
     ("record", "url"),
     [
         ({"url": "https://example.org/q.git", **GIT}, "git+https://example.org/q.git@12ab"),
-        ({"url": "file:///", **GIT}, "git+file:///@12ab"),
+        ({"url": "file:///", **GIT}, "git+file://localhost/@12ab"),
         ({"url": "ssh://git@example.org:22/q.git", **GIT}, "git+ssh://git@example.org:22/q.git@12ab"),
         ({"url": "https://me:se@cret@example.org/q.git", **GIT}, "git+https://example.org/q.git@12ab"),
         ({"url": "https://git@me:secret@example.org/q.git", **GIT}, "git+https://example.org/q.git@12ab"),
