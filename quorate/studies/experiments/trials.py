@@ -31,6 +31,8 @@ from quorate.studies.experiments import workers
 
 TRIALS = Path("runs") / "trials"
 _FORMAT = 1
+_COMPATIBLE_VERSIONS = ("0.3.0.dev0",)
+"""Earlier releases whose trials are reused, the newest first; only those that compute the same results belong here."""
 _DIGITS = 16
 _WHY = "the run is one of an experiment"
 
@@ -78,10 +80,8 @@ def carry_out(
     """
     digests = dict[str, Any]()
     texts = [recipe.to_toml() for recipe in recipes]
-    folders = [
-        TRIALS / f"{recipe.name}-{_key(recipe, text, data, digests)}"
-        for recipe, text in zip(recipes, texts, strict=True)
-    ]
+    folders = [_find_folder(recipe, text, data, digests) for recipe, text in zip(recipes, texts, strict=True)]
+    _warn_of_earlier_versions(set(folders))
     waiting = {
         folder: (str(folder), text, recipe.name, str(recipe.folder), data)
         for folder, text, recipe in zip(folders, texts, recipes, strict=True)
@@ -100,8 +100,8 @@ def carry_out(
     return [_outcome(folder, failed.get(folder, "")) for folder in folders]
 
 
-def _key(recipe: Recipe, whole: str, data: Path | None, digests: dict[str, Any]) -> str:
-    """Return a hash of all that decides a run's result.
+def _find_folder(recipe: Recipe, whole: str, data: Path | None, digests: dict[str, Any]) -> Path:
+    """Return a trial's folder, named by a hash of all that decides its result; a compatible release may have made it.
 
     Args:
         whole: the recipe as text.
@@ -118,8 +118,20 @@ def _key(recipe: Recipe, whole: str, data: Path | None, digests: dict[str, Any])
                 part.require_all()
         own = {name: value for name, value in fingerprints(recipe).items() if name.startswith("file")}
         digests[text] = [*(part.digest() if hasattr(part, "digest") else None for part in parts), own]
-    known = [_FORMAT, VERSION, torch.__version__, digests[text], whole]
-    return hashlib.sha256(to_json(known).encode()).hexdigest()[:_DIGITS]
+    versions = (VERSION, *_COMPATIBLE_VERSIONS)
+    keys = [to_json([_FORMAT, version, torch.__version__, digests[text], whole]) for version in versions]
+    folders = [TRIALS / f"{recipe.name}-{hashlib.sha256(key.encode()).hexdigest()[:_DIGITS]}" for key in keys]
+    return next((folder for folder in folders if (folder / "run.json").is_file()), folders[0])
+
+
+def _warn_of_earlier_versions(folders: set[Path]) -> None:
+    versions = [run_folder.read(folder)["quorate"] for folder in folders if (folder / "run.json").is_file()]
+    if earlier := [version for version in versions if version != VERSION]:
+        text = (
+            f"reusing {len(earlier)} of {len(folders)} runs from Quorate {', '.join(sorted(set(earlier)))}, which"
+            f" computes the same results; delete `{TRIALS}` to run them again"
+        )
+        warnings.warn(QuorateWarning(text), stacklevel=3)
 
 
 def _is_done(folder: Path) -> bool:
