@@ -6,8 +6,12 @@ BIN = $(VENV)/bin
 INSTALL = $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable
 DEMO = $(VENV)/.demo
 READY = $(VENV)/.ready
+FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strategy.py
+# Tests of real data sets run if QUORATE_DATA names their folder; ../shared/data is used if it is there. Compiled sources
+# are kept, whatever the environment says: tests start many processes.
+TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" PYTHONDONTWRITEBYTECODE=
 
-.PHONY: venv demo openfhe test check docs bench bench-peers clean
+.PHONY: venv demo openfhe test test-all test-integration test-flower test-lowest check docs bench bench-peers clean
 
 venv: $(READY)
 
@@ -27,7 +31,7 @@ $(DEMO): pyproject.toml constraints.txt
 
 # The extras and tools that tests use.
 $(READY): $(DEMO)
-	$(INSTALL) '.[dev,differential-privacy,elastic,federation,figures,onnx,proofs,triton]'
+	$(INSTALL) '.[dev,differential-privacy,elastic,federation,figures,onnx,pretrained,proofs,triton]' --no-compile
 	touch $@
 
 # OpenFHE, for tests of homomorphic encryption, in an environment of a Python that its package fits; without one, they
@@ -45,11 +49,15 @@ $(VENV)/.openfhe: $(DEMO)
 demo: $(DEMO)
 	$(BIN)/quorate run recipes/first_run.toml
 
-# Tests of real data sets run if QUORATE_DATA names their folder; ../shared/data is used if it is there. Compiled sources
-# are kept, whatever the environment says: tests start many processes. They also wait for them, so three share two cores.
-test: $(READY) $(VENV)/.openfhe
-	QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
-	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist worksteal -m 'not slow'
+# The quick tests, and one real run on each engine: at most 5 minutes on two cores.
+test: $(READY)
+	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 2 --dist worksteal --tier quick $(FLOWER_TESTS:%=--ignore %)
+
+test-all: test test-integration test-flower test-lowest
+
+# These tests wait for the processes that they start, so three share two cores.
+test-integration: $(READY) $(VENV)/.openfhe
+	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
 
 check: $(READY)
 	$(BIN)/ruff format --check .
@@ -79,4 +87,4 @@ bench-peers: .bench-venv/.ready
 	touch $@
 
 clean:
-	rm -rf $(VENV) .bench-venv build site *.egg-info
+	rm -rf $(VENV) .venvs .bench-venv build site *.egg-info

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,10 +16,35 @@ from tests import copies
 if not torch.cuda.is_available():
     os.environ.setdefault("TRITON_INTERPRET", "1")  # Triton reads it when it is imported
 
+pytest_plugins = ["tests.tiers"]
+ROOT = Path(__file__).parents[1]
+
 copies.install()
 settings.register_profile("quorate", deadline=None, max_examples=25, derandomize=True)  # machines are busy at times
 settings.register_profile("thorough", deadline=None, max_examples=200)  # pytest --hypothesis-profile thorough
 settings.load_profile("quorate")
+
+
+def pytest_configure() -> None:
+    """Make the tests independent of the shell that has started pytest."""
+    # A background job ignores SIGINT and SIGQUIT, and `nohup` SIGHUP; all processes of the tests would inherit that.
+    # A handler is not inherited, so one that does nothing still protects pytest itself.
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def plain_environment() -> Iterator[None]:
+    """Tests run in the repository's root, without the caller's settings of terminal, proxies and torchrun."""
+    with pytest.MonkeyPatch.context() as changed:
+        changed.chdir(ROOT)
+        for name in ("COLUMNS", "LINES", "FORCE_COLOR", "NO_COLOR", "RANK", "LOCAL_RANK", "WORLD_SIZE"):
+            changed.delenv(name, raising=False)
+        for name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy", "no_proxy"):
+            changed.delenv(name, raising=False)
+            changed.delenv(name.upper(), raising=False)
+        yield
 
 
 @pytest.fixture

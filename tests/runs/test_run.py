@@ -232,8 +232,6 @@ def test_other_training_data_are_noticed_when_a_run_goes_on(tmp_path):
 @pytest.mark.processes
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGHUP])  # of a batch system, and of a closed terminal
 def test_signals_stop_a_run_that_can_go_on(sent, tmp_path):
-    if signal.getsignal(sent) is signal.SIG_IGN:
-        pytest.skip("these tests were started by `nohup`, which runs respect")
     recipe, run = write_task(tmp_path, 100_000), tmp_path / "run"
     with started("run", recipe, "--simulate", 2, "--out", run) as process:
         until(has_checkpoint(run))

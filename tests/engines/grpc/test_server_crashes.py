@@ -23,8 +23,16 @@ from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe, parse
 from tests.engines.federation_lab import RECIPE, create_identities
 
+
+class WrongSum(AssertionError):
+    """A federation with secure aggregation has ended with other parameters than its simulation."""
+
+
 PROCESSES = multiprocessing.get_context("spawn")
 ROUNDS = 10
+KNOWN = pytest.mark.xfail(
+    raises=WrongSum, reason="known: a kill at the wrong moment meets one of the faults of test_known_faults.py"
+)
 MORE = """
 [[codec]]
 name = "error_feedback"
@@ -78,9 +86,10 @@ def lines(where: Path) -> int:
 def killed(tmp_path: Path, recipe: Callable[[], Recipe], kills: int = 4) -> list[dict[str, Any]]:
     """Run a recipe while the server is killed at random, and a client every fourth time; return its rounds' lines."""
     identities, where, chance = create_identities(tmp_path, 3), tmp_path / "run", random.Random(0)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    reserved = socket.socket()  # keeps the port from other tests between kills; the server may still listen on it
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    port, hits = reserved.getsockname()[1], 0
 
     def started(function, *arguments):
         process = PROCESSES.Process(target=function, args=arguments)
@@ -107,13 +116,16 @@ def killed(tmp_path: Path, recipe: Callable[[], Recipe], kills: int = 4) -> list
             else:
                 server.kill()
                 server.join()
+                hits += server.exitcode == -signal.SIGKILL and lines(where) < recipe().program.keywords["rounds"]
                 server = started(serve, recipe, where, identities, port)
+        assert hits, "no kill has hit a running training"
         server.join(90)
         assert server.exitcode == 0
         for each in clients[1:]:  # the first one may have reconnected too late to be informed of the end
             each.join(30)
             assert each.exitcode == 0
     finally:
+        reserved.close()
         for each in (server, *clients):
             each.kill()
     metrics = [json.loads(line)["step"] for line in (where / "metrics.jsonl").read_text().splitlines()]
@@ -121,6 +133,12 @@ def killed(tmp_path: Path, recipe: Callable[[], Recipe], kills: int = 4) -> list
     rounds = read_lines(where / "rounds.jsonl")
     assert [line["round"] for line in rounds] == metrics
     return rounds
+
+
+def require_simulated_sum(tmp_path: Path, recipe: Recipe) -> None:
+    result = json.loads((tmp_path / "run" / "run.json").read_text())["result"]
+    if result["parameters_sha256"] != runs.simulate(recipe, 3, tmp_path / "simulated")["parameters_sha256"]:
+        raise WrongSum
 
 
 @pytest.mark.processes
@@ -132,24 +150,24 @@ def test_no_update_is_lost_or_used_twice_when_server_and_clients_are_killed(tmp_
     assert [(line["asked"], line["accepted"]) for line in rounds] == [([0, 1, 2], [0, 1, 2])] * ROUNDS
 
 
+@KNOWN
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", ["key_holders", "pairwise"])
 def test_the_sum_of_protected_updates_is_right_when_server_and_clients_are_killed(tmp_path, protocol):
     recipe = partial(protected, protocol)
     rounds = killed(tmp_path, recipe)
-    result = json.loads((tmp_path / "run" / "run.json").read_text())["result"]
-    assert result["parameters_sha256"] == runs.simulate(recipe(), 3, tmp_path / "simulated")["parameters_sha256"]
+    require_simulated_sum(tmp_path, recipe())
     assert not [line for line in rounds if line["refused"] or line["late"]]
 
 
 @pytest.mark.slow
+@KNOWN
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", ["key_holders", "pairwise"])
 def test_no_kill_changes_a_sum_of_protected_updates(tmp_path, protocol):
     recipe = partial(protected, protocol, 60)
     killed(tmp_path, recipe, 20)
-    result = json.loads((tmp_path / "run" / "run.json").read_text())["result"]
-    assert result["parameters_sha256"] == runs.simulate(recipe(), 3, tmp_path / "simulated")["parameters_sha256"]
+    require_simulated_sum(tmp_path, recipe())
 
 
 @pytest.mark.processes

@@ -34,6 +34,7 @@ def pretend(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
 
 
+@pytest.mark.engine_run
 def test_a_run_on_several_machines_has_the_result_of_a_simulated_one(tmp_path, monkeypatch):
     pretend(tmp_path, monkeypatch, 'exec sh -c "$2"')
     said: list[str] = []

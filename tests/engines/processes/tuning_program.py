@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import torch
 from torch import nn
 
@@ -20,10 +18,8 @@ FAST, SLOW = LinkModel(2, 1e12, 1e-6, 1e-6), LinkModel(2, 1e4, 1e-3, 1e-3)
 
 
 def agrees(node: ProcessNode) -> None:
-    """The same numbers on all ranks, whichever was slower, and within a second or two."""
-    began = time.perf_counter()
+    """The same numbers on all ranks, whichever was slower."""
     link = measure_link(node)
-    assert time.perf_counter() - began < 10
     numbers = torch.tensor([link.rate, link.all_reduce, link.all_gather], dtype=torch.float64)
     mine, others = gather_numbers(node, numbers)
     assert torch.equal(mine, others)

@@ -17,15 +17,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-
-from quorate.cli.commands import main
 from quorate.engines.grpc.identity import provisioning
 from quorate.engines.grpc.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.runs.volunteers import server as volunteers
+
+from quorate.cli.commands import main
 from quorate.runs import run, run_folder
 from quorate.runs.federation import client, relayed_client, relayed_server, server
 from quorate.runs.federation.agreement import configuration, fingerprints
 from quorate.runs.recipe.recipe import resolve
-from quorate.runs.volunteers import server as volunteers
 
 RECIPES = {
     "finished": {
