@@ -7,15 +7,11 @@ from __future__ import annotations
 
 import codecs
 import csv
-import gzip
 import io
 import re
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, cast
 
 import polars as pl
 from clevercsv.detect import Detector
@@ -23,7 +19,7 @@ from clevercsv.detect import Detector
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, find_header
-from quorate.tasks.readers import DAMAGED, LIMIT, open_file
+from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
 from quorate.tasks.readers.tables import SEPARATORS as SEPARATORS
 
@@ -75,7 +71,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
 
 def _text(path: Path, encoding: str, most: int = -1) -> str:
     """Return the first characters of a file, or all; line ends are those of Unix."""
-    with _opened(path) as file:
+    with open_content(path) as file:
         text = io.TextIOWrapper(file, encoding, newline=None)
         found = text.read(most)
         text.detach()  # the context closes the file
@@ -93,31 +89,13 @@ def _rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str
         raise DataError(f"`{path}`: line {begin} can't be read: {error}", DAMAGED) from error
 
 
-@contextmanager
-def _opened(path: Path) -> Iterator[BinaryIO]:
-    """Open a file, and its content if it is compressed.
-
-    Raises:
-        DataError: for errors of the operating system and of gzip, also inside the `with` block.
-    """
-    with open_file(path) as file:
-        try:
-            if file.peek(2)[:2] == b"\x1f\x8b":  # type: ignore[attr-defined]
-                with gzip.GzipFile(fileobj=file) as stream:
-                    yield cast(BinaryIO, stream)
-            else:
-                yield file
-        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-            raise DataError(f"`{path}` is not a valid gzip file: {error}", DAMAGED) from error
-
-
 def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
     """Return the encoding of a file, and a note if it was guessed.
 
     Raises:
         DataError: if the file is of another format, or too long.
     """
-    with _opened(path) as file:
+    with open_content(path) as file:
         start = file.read(_BLOCK)
         refuse_other_formats(path, start[:64])
         found, size = given or encoding_of(start[:4]), len(start)

@@ -6,6 +6,9 @@ the header states, and never unpickles. Every problem becomes a `DataError` that
 
 from __future__ import annotations
 
+import gzip
+import io
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -86,6 +89,29 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
             yield file
     except OSError as error:
         raise DataError(f"`{path}` can't be read: {error.strerror or error}", "check the file's permissions") from error
+
+
+@contextmanager
+def open_content(path: Path, compressed: bool = False) -> Iterator[BinaryIO]:
+    """Open a file for reading in binary mode, and decompress it if it begins as a gzip file does.
+
+    Args:
+        compressed: refuse the file unless it is a gzip file.
+
+    Raises:
+        DataError: for errors of the operating system and of gzip, also inside the `with` block.
+    """
+    with open_file(path) as file:
+        try:
+            if compressed or file.peek(2)[:2] == b"\x1f\x8b":  # type: ignore[attr-defined]
+                with io.BufferedReader(gzip.GzipFile(fileobj=file)) as stream:
+                    yield stream
+            else:
+                yield file
+        except EOFError as error:
+            raise DataError(f"`{path}` is truncated: its gzip stream has no end", DAMAGED) from error
+        except (gzip.BadGzipFile, zlib.error) as error:
+            raise DataError(f"`{path}` is not a valid gzip file: {error}", DAMAGED) from error
 
 
 def require_labels(path: Path, y: Tensor, samples: int, classes: int) -> None:

@@ -5,11 +5,8 @@ Source: LeCun, Cortes and Burges, "The MNIST database of handwritten digits", se
 
 from __future__ import annotations
 
-import gzip
 import math
-import os
 import struct
-import zlib
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,7 +14,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import DAMAGED, DEFLATE, LIMIT, open_file
+from quorate.tasks.readers import DAMAGED, DEFLATE, LIMIT, open_content, open_file
 
 UINT8 = 0x08  # the third byte of the magic number
 CHUNK = 2**20  # bytes
@@ -36,17 +33,9 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
     Raises:
         DataError: if the file is missing, truncated, too long, of another type or shape, or no valid gzip file.
     """
-    with open_file(path) as file:
-        size, compressed = os.fstat(file.fileno()).st_size, path.suffix == ".gz"
-        try:
-            if compressed:
-                with gzip.GzipFile(fileobj=file) as stream:
-                    return _read(path, stream, dimensions, size * DEFLATE)  # type: ignore[arg-type]
-            return _read(path, file, dimensions, size)
-        except EOFError as error:
-            raise DataError(f"`{path}` is truncated: its gzip stream has no end", DAMAGED) from error
-        except (gzip.BadGzipFile, zlib.error) as error:
-            raise DataError(f"`{path}` is not a valid gzip file: {error}", DAMAGED) from error
+    compressed = path.suffix == ".gz"
+    with open_content(path, compressed=True) if compressed else open_file(path) as stream:
+        return _read(path, stream, dimensions, path.stat().st_size * (DEFLATE if compressed else 1))
 
 
 def _read(path: Path, stream: BinaryIO, dimensions: int, at_most: int) -> Tensor:

@@ -6,21 +6,17 @@ UTF-32, gzip, all three kinds of line ends, and a last line without one are read
 
 from __future__ import annotations
 
-import gzip
 import io
-import os
 import re
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import DAMAGED, LIMIT, open_file
+from quorate.tasks.readers import DAMAGED, LIMIT, open_content
 
 MAX_LINE_LENGTH = 2**16  # characters
 _END_OF_FILE = "\x1a"  # of DOS, whose `copy` still adds it
-_GZIP = b"\x1f\x8b"
 _ENCODINGS = {
     rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
     rb"\xff\xfe|\xfe\xff": "utf-16",
@@ -53,19 +49,10 @@ def read_lines(path: Path, longest: int = MAX_LINE_LENGTH) -> Iterator[tuple[int
     Raises:
         DataError: if the file is missing, truncated, too long, no text or no valid gzip file, or a line is too long.
     """
-    with open_file(path) as file:
-        if os.fstat(file.fileno()).st_size > LIMIT:
+    with open_content(path, compressed=path.suffix == ".gz") as stream:
+        if path.stat().st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
-        try:
-            if path.suffix == ".gz" or file.peek(2)[:2] == _GZIP:  # type: ignore[attr-defined]
-                with gzip.GzipFile(fileobj=file) as stream:
-                    yield from _lines(path, io.BufferedReader(stream), longest)
-            else:
-                yield from _lines(path, file, longest)
-        except EOFError as error:
-            raise DataError(f"`{path}` is truncated: its gzip stream has no end", DAMAGED) from error
-        except (gzip.BadGzipFile, zlib.error) as error:
-            raise DataError(f"`{path}` is not a valid gzip file: {error}", DAMAGED) from error
+        yield from _lines(path, stream, longest)
 
 
 def bad_line(path: Path, number: int, wrong: str) -> DataError:

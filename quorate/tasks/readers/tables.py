@@ -12,6 +12,7 @@ import csv
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 from quorate.core.errors import DataError
@@ -65,7 +66,8 @@ def read_table(
             break
     if found is None and optional and skipped:
         width = len(columns)
-        separator = max(SEPARATORS, key=lambda each: len(cells_of(skipped[-1][1], each, width)) == width)
+        fitting = [each for each in SEPARATORS[1:] if len(cells_of(skipped[-1][1], each, width)) == width]
+        separator = fitting[0] if fitting and width > 1 else ","  # between other separators, a comma is a decimal mark
         found = separator, list(range(width)), width
         while len(skipped) > 1 and _is_title(skipped[0][1], separator, width):
             del skipped[0]
@@ -78,7 +80,7 @@ def read_table(
     separator, places, width = found
     commas = [place for place, name in enumerate(columns) if name in decimals] if separator != "," else []
     has_decimal_commas, ambiguous = separator == ";", None
-    for number, text in (*skipped, *lines):
+    for number, text in chain(skipped, lines):
         cells = cells_of(text, separator, width)
         if not any(cells):
             continue

@@ -121,7 +121,7 @@ def test_columns_without_names_get_numbers(tmp_path):
         (b"name,age\nSmith, John,5\nBob,6\n", "line 2 has 3 cells, but the table has 2 columns"),
         (b"PK\x03\x04", "a zip archive or a workbook"),
         (b"%PDF-1.4", "a PDF"),
-        (b"\x1f\x8b\x08aaaa", "not a valid gzip file"),
+        (b"\x1f\x8b\x08aaaa", "is truncated: its gzip stream has no end"),
     ],
 )
 def test_other_files_are_refused_with_the_reason(tmp_path, content, problem):

@@ -74,3 +74,9 @@ def test_a_header_names_each_column_once(tmp_path, text):
 def test_capitals_and_blanks_in_the_names_of_columns_make_no_difference(tmp_path):
     (tmp_path / "a").write_text("SECONDS |other| Who\n1|2|3\n")
     assert require_columns(tmp_path / "a", ("who", "seconds")) == ["other"]
+
+
+def test_decimal_commas_are_not_taken_for_separators_of_a_table_without_a_header(tmp_path):
+    (tmp_path / "a").write_text("a;1,5;2,5\n")
+    rows = read_table(tmp_path / "a", ("who", "from", "to"), header="", decimals=("from", "to"), optional=True)
+    assert list(rows) == [(1, ["a", "1.5", "2.5"])]
