@@ -155,7 +155,13 @@ def test_imports_point_one_way(prefixes, forbidden):
 
 
 def test_the_report_reads_folders_only():
-    own = ("quorate.runs.report", "quorate.core.errors", "quorate.core.extras", "quorate.core.units")
+    own = (
+        "quorate.runs.report",
+        "quorate.core.errors",
+        "quorate.core.extras",
+        "quorate.core.jsonl",
+        "quorate.core.units",
+    )
     strange = [
         (file, module)
         for file, module in offenders("runs/report/", ("quorate",))

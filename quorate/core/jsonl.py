@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import json
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import isfinite
 from os import SEEK_END
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.files import to_json, write_atomically
+
+T = TypeVar("T")
 
 
 def append_line(path: Path, text: str, *, drop_torn: bool = False) -> None:
@@ -53,6 +55,29 @@ def read_lines(path: Path, *, warn: bool = True) -> list[dict[str, Any]]:
         more = f", and {len(damaged) - 1} more" if len(damaged) > 1 else ""
         warnings.warn(QuorateWarning(f"`{path}` is damaged: skipped line {damaged[0]}{more}"), stacklevel=2)
     return [line for line in lines if line is not None]
+
+
+def read_records(path: Path, convert: Callable[[Any], T], problem: str, hint: str = "") -> tuple[T, ...]:
+    """Convert each line of a file of JSON lines, for readers that need all of them. A torn last line is ignored.
+
+    Args:
+        problem: what the error says about any other invalid line, as it follows "line 7".
+
+    Raises:
+        DataError: if the file can't be read, or a line can't be parsed or converted.
+    """
+    try:
+        texts = path.read_bytes().decode(errors="replace").rstrip().split("\n")
+    except OSError as error:
+        raise DataError(f"`{path}` can't be read: {error.strerror}") from error
+    records = []
+    for number, text in enumerate(texts, 1):
+        try:
+            records += [convert(json.loads(text))] if text.strip() else []
+        except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
+            if number < len(texts) or not isinstance(error, json.JSONDecodeError):
+                raise DataError(f"`{path}` is damaged: line {number} {problem} ({str(error)[:80]})", hint) from error
+    return tuple(records)
 
 
 def parsed_lines(text: str) -> list[dict[str, Any]]:

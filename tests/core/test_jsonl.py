@@ -2,11 +2,12 @@ from __future__ import annotations
 
 import json
 import random
+from operator import itemgetter
 
 import pytest
 
-from quorate.core.errors import QuorateWarning
-from quorate.core.jsonl import Metrics, append_line, parsed_lines, read_lines, write_lines
+from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.jsonl import Metrics, append_line, parsed_lines, read_lines, read_records, write_lines
 
 
 @pytest.fixture
@@ -99,3 +100,13 @@ def test_lines_are_written_as_they_are_given(tmp_path):
     write_lines(tmp_path / "a", [{"a": float("nan")}, {"b": "\xe4"}])
     append_line(tmp_path / "a", '{"c":NaN}')
     assert (tmp_path / "a").read_bytes() == b'{"a": null}\n{"b": "\\u00e4"}\n{"c":NaN}\n'
+
+
+def test_records_are_read_up_to_a_torn_last_line_and_other_damage_is_named(tmp_path):
+    path = tmp_path / "a.jsonl"
+    path.write_text('{"step": 1}\n\n{"step": 2}\n{"ste')
+    assert read_records(path, itemgetter("step"), "has no step") == (1, 2)
+    for damaged in ('{"step": 1}\n\n{"ste\n{"step": 3}\n', '{"step": 1}\n\n{"round": 2}\n'):
+        path.write_text(damaged)
+        with pytest.raises(DataError, match="is damaged: line 3 has no step"):
+            read_records(path, itemgetter("step"), "has no step")

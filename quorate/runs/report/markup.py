@@ -6,7 +6,6 @@ A template is named by its path in the package. Jinja is imported when the first
 from __future__ import annotations
 
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.core import units
@@ -26,9 +25,9 @@ class Styled(NamedTuple):
 @cache
 def environment() -> Environment:
     """Return the environment, in which an undefined variable is an error."""
-    from jinja2 import Environment, FileSystemLoader, StrictUndefined
+    from jinja2 import Environment, PackageLoader, StrictUndefined
 
-    loader = FileSystemLoader(Path(__file__).parents[2])
+    loader = PackageLoader("quorate", ".")
     made = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     made.filters |= {"size": units.size, "count": units.count, "themed": themed}
     return made

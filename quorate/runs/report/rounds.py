@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from quorate.core.errors import DataError
+from quorate.core.jsonl import read_records
 from quorate.runs.report.run_record import Floats, text_of
 
 FATES = ("accepted", "late", "refused", "gone")
@@ -87,16 +88,7 @@ def rounds(run: Path) -> tuple[Round, ...]:
     path = run / "rounds.jsonl"
     if not path.is_file():
         return ()
-    texts = [text for text in text_of(path).split("\n") if text.strip()]
-    found = []
-    for i, text in enumerate(texts, start=1):
-        try:
-            found.append(_round(json.loads(text)))
-        except (ValueError, TypeError, LookupError, RecursionError, OverflowError, AttributeError) as error:
-            if i == len(texts) and isinstance(error, json.JSONDecodeError):
-                break
-            raise _damaged(path, f"line {i} does not describe a round ({str(error)[:80]})") from error
-    return tuple(found)
+    return read_records(path, _round, "does not describe a round", "repeat the run, or copy its folder again")
 
 
 def _round(raw: Mapping[str, Any]) -> Round:

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from quorate.core.errors import DataError, QuorateError
+from quorate.core.jsonl import read_records
 
 Floats = NDArray[np.float64]
 
@@ -220,15 +221,9 @@ def _required(value: Mapping[str, Any], key: str, path: Path) -> float:
 
 def _metrics(path: Path) -> tuple[tuple[Mapping[str, float], ...], bool]:
     """Return the points of all lines, and whether the last loss on the test data is null: it was not finite."""
-    lines = [line for line in text_of(path).split("\n") if line.strip()]
     points, diverged = list[Mapping[str, float]](), False
-    for i, line in enumerate(lines, start=1):
-        try:
-            raw = _object(json.loads(line), path)
-        except (ValueError, RecursionError) as error:
-            if i == len(lines):
-                break
-            raise _damaged(path, f"line {i} is not valid JSON ({error})") from error
+    hint = "repeat the run, or copy its folder again"
+    for raw in read_records(path, lambda line: _object(line, path), "is not valid JSON", hint):
         for key in ("step", "clock_seconds", "bytes"):
             _required(raw, key, path)
         if "test_loss" in raw:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from quorate.core.errors import DataError
+from quorate.core.jsonl import read_records
 from quorate.core.units import count, plain
 from quorate.runs.report.figures import COLOURS, Picture, frame
 from quorate.runs.report.run_record import Floats, RunRecord
@@ -58,22 +57,8 @@ def read(run: Path) -> tuple[Distribution, ...]:
     path = run / "histogram.jsonl"
     if not path.is_file():
         return ()
-    try:
-        lines = [line for line in path.read_bytes().decode("utf-8", errors="replace").split("\n") if line.strip()]
-    except OSError as error:
-        raise DataError(f"`{path}` can't be read: {error.strerror}") from error
-    found = []
-    for i, line in enumerate(lines, start=1):
-        try:
-            found.append(_distribution(json.loads(line)))
-        except (ValueError, TypeError, LookupError, RecursionError, OverflowError) as error:
-            if i == len(lines) and isinstance(error, json.JSONDecodeError):
-                break
-            raise DataError(
-                f"`{path}` is damaged: line {i} does not describe an update ({str(error)[:80]})",
-                f"remove `{path}` to see the report without its updates",
-            ) from error
-    return tuple(found)
+    hint = f"remove `{path}` to see the report without its updates"
+    return read_records(path, _distribution, "does not describe an update", hint)
 
 
 def _distribution(raw: Mapping[str, Any]) -> Distribution:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from quorate.core.errors import DataError
+from quorate.core.jsonl import read_records
 from quorate.core.units import count
 from quorate.runs.report.figures import COLOURS, Picture, frame
 from quorate.runs.report.run_record import RunRecord
@@ -23,10 +21,9 @@ def pictures(record: RunRecord) -> list[Picture]:
     Raises:
         DataError: if a file of them is damaged.
     """
-    lines = sorted(
-        (line for path in sorted(record.folder.glob("suspects*.jsonl")) for line in _lines(path)),
-        key=lambda line: line["step"],
-    )
+    paths = sorted(record.folder.glob("suspects*.jsonl"))
+    lines = [line for path in paths for line in read_records(path, _scores_of_step, "does not hold outlier scores")]
+    lines.sort(key=lambda line: line["step"])
     return [_scores(lines, _malicious(record))] if lines else []
 
 
@@ -36,18 +33,9 @@ def _malicious(record: RunRecord) -> list[int]:
     return [rank for rank in ranks if isinstance(rank, int)] if isinstance(ranks, list) else []
 
 
-def _lines(path: Path) -> list[dict[str, Any]]:
-    lines = []
-    for number, text in enumerate(path.read_text(errors="replace").splitlines(), 1):
-        try:
-            line = json.loads(text)
-            scores = {
-                int(rank): MOST if each is None else min(float(each), MOST) for rank, each in line["scores"].items()
-            }
-            lines.append({"step": int(line["step"]), "scores": scores})
-        except (ValueError, TypeError, LookupError, AttributeError) as error:
-            raise DataError(f"`{path}` is damaged in line {number}") from error
-    return lines
+def _scores_of_step(line: dict[str, Any]) -> dict[str, Any]:
+    scores = {int(rank): MOST if each is None else min(float(each), MOST) for rank, each in line["scores"].items()}
+    return {"step": int(line["step"]), "scores": scores}
 
 
 def _scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
