@@ -76,7 +76,7 @@ $(VENV)/.docs: $(DEMO)
 
 # The quick form of every benchmark, and a table of the figures that reach what is asked; for a machine without other work.
 bench: $(READY)
-	$(BIN)/python benchmarks/run_all.py --quick
+	$(BIN)/python -m benchmarks.run_all --quick
 
 # Other systems that benchmarks compare with, in an environment of their own.
 bench-peers: .bench-venv/.ready

@@ -31,7 +31,7 @@ SECTIONS = {
     "traffic": ("report.html", "Traffic between workers"),
     "labels": ("report.html", "Labels of the clients"),
     "clients": ("report.html", "Results by client: accuracy"),
-    "attacks": ("attacks.html", "Data: dirichlet 0.3"),
+    "attacks": ("attacks.html", "Accuracy with dirichlet 0.3 data"),
     "privacy-audit": ("audit.html", "server: an image of a client"),
 }
 """The report that a picture is from, and the heading of its section."""
@@ -72,8 +72,9 @@ def only(report: str, title: str) -> str:
     Raises:
         Problem: if it has no such section.
     """
-    if f"<h2>{html.escape(title)}</h2>" not in report:
-        there = ", ".join(f"`{html.unescape(each)}`" for each in dict.fromkeys(re.findall(r"<h2>([^<]*)</h2>", report)))
+    titles = dict.fromkeys(map(html.unescape, re.findall(r"<h2>([^<]*)</h2>", report)))
+    if title not in titles:
+        there = ", ".join(f"`{each}`" for each in titles)
         raise Problem(
             f"the report has no section `{title}`\nhint: change `SECTIONS` in docs/pictures.py; there are {there}"
         )

@@ -65,3 +65,11 @@ def test_modules_that_a_page_names_have_their_path_of_today(page):
         if moved(each) or old or (rest and not re.search(rf"\b{rest[0]}\b", source.read_text())):
             wrong.append(each)
     assert wrong == []
+
+
+def test_the_paths_in_the_design_exist():
+    text = (ROOT / "docs" / "design.md").read_text()
+    folders = "|".join(path.name for path in (ROOT / "quorate").iterdir() if (path / "__init__.py").is_file())
+    paths = re.findall(rf"`((?:{folders})/[\w/]*(?:\.py|\.html|/))`", text)
+    assert len(paths) > 100
+    assert [path for path in paths if not (ROOT / "quorate" / path).exists()] == []
