@@ -13,8 +13,8 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
+from quorate import group  # 1
 from quorate.engines.own_loop.training_loop import DistributedLoop
-from quorate.engines.processes.process_group import group  # 1
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.sync_periods.every import every
 

@@ -10,7 +10,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from quorate.engines.processes.process_group import group
+from quorate import group
 from quorate.programs.private_prediction.roles import CLIENT, OWNER, Offer, private_prediction
 
 torch.set_num_threads(1)

@@ -14,13 +14,15 @@ SECTIONS: dict[str, list[str]] = {
     "quorate.core.errors": [],
     "quorate.proofs": [],
     "quorate.proofs.keys": ["create", "load"],
-    "quorate.engines.processes.process_group": ["group"],
-    "quorate.exchange.exchange": ["Exchange"],
     "quorate.core.node": ["Node"],
     "quorate.runs.flower.strategy": ["strategy", "mod"],
 }
 """Modules, and what users need of each; []: all that a package offers, or all classes of a module."""
 _WIDTH = 100
+_INTRODUCTION = (
+    "The names on this page are meant for your programs. Other public names of a release keep working, but may move:\n"
+    "their old path then gives a `DeprecationWarning`."
+)
 
 
 def written() -> dict[str, str]:
@@ -35,7 +37,7 @@ def written() -> dict[str, str]:
             found = find(module, name)
             if isinstance(found, Definition):
                 sections.append(_entry(f"{module}.{name}", found))
-    return {"python.md": pages.page("Python", *sections)}
+    return {"python.md": pages.page("Python", _INTRODUCTION, *sections)}
 
 
 def _entry(path: str, found: Definition) -> str:
