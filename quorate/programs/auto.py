@@ -178,8 +178,7 @@ class _Part:
         found = []
         for given, before in ((shared, self.shared), (own, self.own)):
             found.append({name: held.get(name, value) for name, value in given.items()})
-            if LOAD in before:
-                found[-1][LOAD] = before[LOAD]
+            found[-1] |= {name: before[name] for name in (LOAD, "sent") if name in before}  # in no initial state
         return self.done, found[0], found[1]
 
     def commit(

@@ -99,7 +99,6 @@ async def local_sgd(
             "parameters": initial,
             "optimizer": {},
             "exchange": exchange.init(initial),
-            **({"sent": initial} if overlap else {}),
             **({"watch": LocalStepTimer().state()} if timed else {}),
         },
     )

@@ -17,6 +17,7 @@ from quorate.core import registry
 from quorate.core.cluster import Cluster
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
+from quorate.core.state_names import misfit
 from quorate.core.trees import flatten, nest
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.simulator import Simulator
@@ -64,8 +65,9 @@ class Memory:
     def restore(self, rank, shared, own):
         if self.resumed is None:
             return 0, shared, own
-        shared, own = self.resumed.kept[rank, self.step]
-        return self.step, nest(shared), nest(own)
+        held = [nest(each) for each in self.resumed.kept[rank, self.step]]
+        assert (misfit(shared, held[0]), misfit(own, held[1])) == (None, None)  # as a run checks its checkpoint
+        return self.step, *held
 
     def should_checkpoint(self, step):
         return True
