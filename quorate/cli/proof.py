@@ -11,6 +11,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, RunFolder, err_console, out_console, print_result, progress_bar, shown
 from quorate.cli.proof_arguments import (
+    choose_rules,
     claim_in,
     procedure_of,
     public_key,
@@ -23,6 +24,8 @@ from quorate.core.files import typed
 
 if TYPE_CHECKING:
     from quorate.proofs.claim import Claim
+    from quorate.proofs.procedure import Procedure
+    from quorate.proofs.verification import Tolerance
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -45,6 +48,7 @@ Forged = Annotated[float, typer.Option(help="Smallest share of forged segments t
 Size = Annotated[int | None, typer.Option(metavar="N", help="Workers of the run, if not the recipe's number.")]
 _ALL = 1 << 30  # segments
 _PRINTED = 20  # findings of an audit
+_OLD_RULES = "rules: those of versions 0.1 and 0.2 were applied to the whole training"
 _PROVE, _VERIFY = "Prove a training", "Verify a training"  # groups of commands
 
 
@@ -185,6 +189,14 @@ def challenge(
     out_console.print(f"challenge: {out}, {len(drawn.parts)} of {claim.job.checkpoints - 1} segments", markup=False)
 
 
+def _rules_of(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
+    """Return `choose_rules` for a complete proof, in which they don't depend on a challenge."""
+    from quorate.proofs.response import Proof
+
+    stored = Proof(proof, procedure)
+    return choose_rules(procedure, stored.claim, stored, range(stored.claim.job.checkpoints - 1), tolerance)
+
+
 @app.command("open", rich_help_panel=_PROVE)
 def open_segments(
     proof: ProofFolder,
@@ -199,7 +211,8 @@ def open_segments(
     from quorate.proofs.challenge import Challenge
     from quorate.proofs.claim import read_document
 
-    response.respond(response.Proof(proof, procedure_of(trained, size, data)), read_document(challenge, Challenge), out)
+    procedure, _ = _rules_of(proof, procedure_of(trained, size, data))
+    response.respond(response.Proof(proof, procedure), read_document(challenge, Challenge), out)
     total = sum(path.stat().st_size for path in out.iterdir())
     out_console.print(f"response: {out}, {total / 1e6:.1f} MB", markup=False)
 
@@ -236,6 +249,7 @@ def verify(
     from quorate.proofs.keys import Unsealer, read_key
 
     procedure = procedure_of(trained, size, data)
+    allowed = None if tolerance is None else read_document(tolerance, Calibration).tolerance
     if (claim is None) != (challenge is None):
         raise DataError(
             "a response is verified with the claim and the challenge that came before it", "--claim --challenge"
@@ -246,8 +260,10 @@ def verify(
             raise DataError(f"the challenge in `{challenge}` is for another claim than `{claim}`")
         unsealer = None if key is None else Unsealer(read_key(key))
         checkpoints: response.CheckpointSource = response.ReceivedResponse(proof, drawn, unsealer)
+        procedure, old_rules = choose_rules(procedure, commitment, checkpoints, drawn.parts, allowed)
     else:
         commitment = claim_in(proof)
+        procedure, old_rules = _rules_of(proof, procedure, allowed)
         checkpoints = response.Proof(proof, procedure, commitment)
         drawn = draw_challenge(commitment, _ALL if everything else required_segments(detect, forged))
     of_run = proof.absolute().parent / "parameters.safetensors"
@@ -265,12 +281,14 @@ def verify(
         nonce=nonce,
         worker=None if worker is None else public_key(worker),
         model=model,
-        tolerance=None if tolerance is None else read_document(tolerance, Calibration).tolerance,
+        tolerance=allowed,
         on_segment=print_segment,
     )
     if as_json:
-        print(verdict_json(verdict))
+        print(verdict_json(verdict, old_rules))
     else:
+        if old_rules:
+            out_console.print(_OLD_RULES)
         for line in verdict_lines(commitment, verdict):
             out_console.print(line, markup=False)
     if not verdict.accepted:
@@ -313,7 +331,15 @@ def dispute(
     """Compare two proofs of one training: find the first step that differs, and which of them is correct."""
     from quorate.proofs.dispute import Prover, settle
 
-    procedure = procedure_of(trained, size, data)
+    agreed = procedure_of(trained, size, data)
+    procedure, old_rules = _rules_of(one, agreed)
+    if old_rules != _rules_of(other, agreed)[1]:
+        raise DataError(
+            "only one of the two proofs begins by the rules of versions 0.1 and 0.2, so that they can't be compared",
+            "check each with `quorate proof verify --all`",
+        )
+    if old_rules:
+        out_console.print(_OLD_RULES)
     provers = Prover(one, procedure), Prover(other, procedure)
     outcome, steps = settle(*provers, procedure), provers[0].claim.job.steps
     if outcome.step is None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,8 @@ from quorate.core.errors import DataError, QuorateError, RecipeError
 if TYPE_CHECKING:
     from quorate.proofs.claim import Claim, Job
     from quorate.proofs.procedure import Procedure
-    from quorate.proofs.verification import SegmentResult, Verdict
+    from quorate.proofs.response import CheckpointSource
+    from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
 
 _FORGED_SHARES = (0.5, 0.1, 0.01)  # for which the probability of detection is printed
 
@@ -37,6 +39,36 @@ def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure
     if not isinstance(loop, Loop):
         raise RecipeError(f"`{trained}` returns {type(loop).__name__}, not a `quorate.proofs.loop.Loop`")
     return loop
+
+
+def choose_rules(
+    procedure: Procedure,
+    claim: Claim,
+    checkpoints: CheckpointSource,
+    segments: Sequence[int],
+    tolerance: Tolerance | None = None,
+) -> tuple[Procedure, bool]:
+    """Return the training by the rules that hold for a whole proof, and whether they are those of versions 0.1 and 0.2.
+
+    A claim names no version. If its settings fit both rules, the first of the segments that tells them apart decides.
+    """
+    from quorate.proofs.verification import verify
+    from quorate.runs.proofs.recipe_procedure import RecipeProcedure
+
+    if not isinstance(procedure, RecipeProcedure):
+        return procedure, False
+    chosen, *others = candidates = procedure.candidates(claim.job)
+    with suppress(DataError):  # of another determinism class, which the command reports if it matters
+        for number in segments if others else ():
+            new, old = (
+                verify(claim, checkpoints, [number], each, nonce=claim.job.nonce, tolerance=tolerance).segments
+                for each in candidates
+            )
+            if new and old and old[0].distance < new[0].distance:
+                return others[0], True
+            if not new or new != old or new[0].error is not None:
+                break
+    return chosen, chosen.old_rules
 
 
 def claim_in(path: Path) -> Claim:
@@ -119,7 +151,7 @@ def verdict_lines(claim: Claim, verdict: Verdict) -> Iterator[str]:
         yield "no nonce: it may be a replayed proof, or that of another worker"
 
 
-def verdict_json(verdict: Verdict) -> str:
+def verdict_json(verdict: Verdict, old_rules: bool = False) -> str:
     """Return a verdict as `quorate proof verify --json` prints it.
 
     Keys:
@@ -129,6 +161,7 @@ def verdict_json(verdict: Verdict) -> str:
             distance of its end from the recomputed one.
         cost: recomputed steps, as a share of the training.
         exact: whether bits were compared.
+        old_rules: true if the rules of versions 0.1 and 0.2 were applied; otherwise left out.
     """
     return json.dumps(
         {
@@ -137,5 +170,6 @@ def verdict_json(verdict: Verdict) -> str:
             "parts": [{"part": each.number, "wrong": each.error, "apart": each.distance} for each in verdict.segments],
             "cost": verdict.cost,
             "exact": verdict.exact,
+            **({"old_rules": True} if old_rules else {}),
         }
     )

@@ -5,8 +5,10 @@ A run on real processes gives the same bits as the simulator, so that both can b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+import json
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -21,6 +23,7 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaves, nest
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.batching import Batching
+from quorate.proofs.claim import Job, differing_settings
 from quorate.proofs.state import REST, WEIGHTS, State
 from quorate.runs import workloads
 from quorate.runs.engines.simulator import play
@@ -32,6 +35,13 @@ from quorate.training.training import Training
 _SHARED, _OWN = "shared", "own"
 _PARAMETERS = "parameters"
 _NOT_DECLARED = ("availability",)
+_NOT_IN_0_2 = [  # (part, setting, default): declared since version 0.3, as they are not marked with `registry.ADDED`
+    ("easgd", "barrier", 100),
+    ("parameter_server", "barrier", 100),
+    ("error_feedback", "decay", 1.0),
+    *(("vertical_table", *each) for each in (("site", "site.toml"), ("sheet", ""), ("encoding", ""))),
+]
+_NOT_IN_0_1 = [*_NOT_IN_0_2, ("cifar10", "normalization", "group")]
 
 
 class RecipeProcedure:
@@ -45,6 +55,10 @@ class RecipeProcedure:
     Raises:
         RecipeError: if the recipe's training is not reproducible, with a setting that is.
     """
+
+    old_rules = False
+    """Whether it trains as versions 0.1 and 0.2 did; see `quorate.runs.run_folder.has_old_rules`."""
+    _omitted: Sequence[tuple[str, str, Any]] = ()
 
     def __init__(self, recipe: Recipe, size: int, data: Path | None) -> None:
         plan, steps = recipe.plan(size), recipe.steps
@@ -96,7 +110,23 @@ class RecipeProcedure:
         """The tables of the recipe, and the cluster, on which the clock of a simulation depends."""
         tables = {name: table for name, table in self._recipe.tables.items() if name not in _NOT_DECLARED}
         cluster = digest_of_json(self._recipe.cluster.model_dump(mode="json")).hex()
+        if self._omitted:
+            tables = json.loads(json.dumps(tables), object_hook=self._omit)
         return {"workers": self._size, "cluster": cluster, **tables}
+
+    def _omit(self, table: dict[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
+
+    def candidates(self, job: Job) -> list[RecipeProcedure]:
+        """Return this training by the rules of each version that may have made a job, the current rules first."""
+        for omitted in (_NOT_IN_0_2, _NOT_IN_0_1):
+            old = copy(self)
+            old.old_rules, old._omitted, old._training = True, omitted, None
+            if old.declared == job.declared and differing_settings(job.declared, self.declared):
+                return [old]
+        # These programs declare the same settings in all versions, but now weight workers by their samples.
+        weighted = self._recipe.tables["program"]["name"] in ("gossip", "push_sum") and old.declared == job.declared
+        return [self, old] if weighted and self.training(job.rand).replica_weights is not None else [self]
 
     def training(self, rand: Rand) -> Training:
         """Return the prepared task with a proof's random stream."""
@@ -133,7 +163,8 @@ class RecipeProcedure:
         training = self.training(rand)
         recipe = replace(self._recipe, seed=rand.seed)
         with suppress(ReplayEnded):
-            returned = play(recipe, self._size, training, recorder=window, batching=Batching(exact=True))
+            exact = Batching(exact=True)
+            returned = play(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
             return workloads.of(recipe, self._size).whole(returned)
         return None
 
