@@ -6,6 +6,7 @@ BIN = $(VENV)/bin
 INSTALL = $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable
 DEMO = $(VENV)/.demo
 READY = $(VENV)/.ready
+FLOWER = .venvs/flower
 FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strategy.py
 # Tests of real data sets run if QUORATE_DATA names their folder; ../shared/data is used if it is there. Compiled sources
 # are kept, whatever the environment says: tests start many processes.
@@ -58,6 +59,19 @@ test-all: test test-integration test-flower test-lowest
 # These tests wait for the processes that they start, so three share two cores.
 test-integration: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
+
+test-flower: $(FLOWER)/.ready
+	$(TESTING) $(FLOWER)/bin/python -m pytest $(PYTEST_FLAGS) tests/engines/flower tests/runs/flower tests/core/test_moved.py
+
+# Flower needs older versions of some packages than constraints.txt names. It takes all others from $(VENV).
+$(FLOWER)/.ready: $(READY)
+	$(PYTHON) -m venv --clear --without-pip $(FLOWER)
+	$(BIN)/python -c 'import site; print(*site.getsitepackages())' > $$(echo $(FLOWER)/lib/python*/site-packages)/main.pth
+	$(FLOWER)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[flower]'
+	touch $@
+
+test-lowest:
+	$(PYTHON) tests/packaging/lowest.py .venvs/lowest
 
 check: $(READY)
 	$(BIN)/ruff format --check .

@@ -7,7 +7,7 @@ It is written as a user's script for version 0.3; tests call it with today's cod
 own, and those of unfinished samples are killed with SIGKILL.
 """
 
-import csv  # noqa: I001  ruff takes modules that have moved since 0.3 for those of another package
+import csv
 import hashlib
 import json
 import os
