@@ -9,8 +9,9 @@ READY = $(VENV)/.ready
 FLOWER = .venvs/flower
 FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strategy.py
 # Tests of real data sets run if QUORATE_DATA names their folder; ../shared/data is used if it is there. Compiled sources
-# are kept, whatever the environment says: tests start many processes.
-TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" PYTHONDONTWRITEBYTECODE=
+# are kept, whatever the environment says: tests start many processes. These share the cores, so no thread may spin.
+TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
+	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
 .PHONY: venv demo openfhe test test-all test-integration test-flower test-lowest check docs bench bench-peers clean
 

@@ -17,7 +17,7 @@ import pytest
 
 INTEGRATION = Path(__file__).with_name("integration.txt")
 ALLOWED_SKIPS = Path(__file__).with_name("allowed_skips.toml")
-CASE_SECONDS = 0.25
+CASE_SECONDS = 0.15
 """The longest duration of a quick test."""
 FUNCTION_SECONDS = 3.0
 """The longest total duration of the quick cases of one test function."""
