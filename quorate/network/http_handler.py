@@ -56,7 +56,8 @@ class RequestHandler(BaseHTTPRequestHandler):
     def length_refusal(self, length: str | None) -> Refused:
         """Return the refusal of a `Content-Length` that is too large, or (None) missing, repeated or invalid."""
         if length is None:
-            return Refused(HTTPStatus.LENGTH_REQUIRED, "the request does not state its length", "Content-Length: N")
+            problem = "the request does not state its length in exactly one valid header"
+            return Refused(HTTPStatus.LENGTH_REQUIRED, problem, "Content-Length: N")
         problem = f"the request has {length[:30]} bytes, more than {self.max_body}"
         return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, problem, "send fewer samples at once")
 

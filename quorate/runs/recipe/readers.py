@@ -29,6 +29,8 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         found = dict(privacy.protocol.visibility(clients))
         if noise == "distributed":
             found["server"] = f"with noise: {found['server']}"
+        if recipe.privacy.min_clients == 2:
+            model += ": in a round of two clients, each can compute the other's update"
         if recipe.compares_clients:
             found["server"] += MEASURES
     else:

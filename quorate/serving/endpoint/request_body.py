@@ -39,7 +39,7 @@ def read(body: bytes, most: int, floating: bool) -> Tensor:
         TypeError,
         OverflowError,
         EOFError,
-        RecursionError,
+        RuntimeError,  # of deep nesting, and of torch for `null` and objects
         SafetensorError,
         zipfile.BadZipFile,
     ) as error:

@@ -66,16 +66,17 @@ class Subject:
         return getattr(self.rules.report, key) or (self.rules.contact if key == "contact" else "") or None
 
     def gaps(self) -> str:
-        """Return which entries the site still has to fill in; "" if none."""
-        if self.rules is None:
-            return page.warning(self.problem)
-        missing = [key for key in _SAID if self.said(key) is None]
-        if not missing:
-            return ""
-        return page.warning(
-            f"Only your organisation can fill in what is missing on this page. Write it below [report] in"
-            f" {self.site.setup.rules}, then create the page again: {', '.join(missing)}."
-        )
+        """Return warnings about damaged records, and entries that the site still has to fill in; "" if none."""
+        texts = [] if self.rules else [self.problem]
+        if self.rules and (missing := [key for key in _SAID if self.said(key) is None]):
+            texts.append(
+                f"Only your organisation can fill in what is missing on this page. Write it below [report] in"
+                f" {self.site.setup.rules}, then create the page again: {', '.join(missing)}."
+            )
+        sent = self.site.home / "sent.jsonl"
+        if sent.exists() and (lost := len(sent.read_bytes().splitlines()) - len(self.site.sent())) > 0:
+            texts.append(f"The list of sent messages is incomplete: {sent} has {page.number(lost, 'damaged line')}.")
+        return page.warning(" ".join(texts)) if texts else ""
 
     def responsibility(self, purpose: str = "") -> str:
         """Return who is responsible for what.

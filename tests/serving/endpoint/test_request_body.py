@@ -66,6 +66,8 @@ def test_whole_numbers_in_json_fit_either_kind_of_model():
         (b'{"y": 1}', "there is no `x`, but y"),
         (b'{"x": "1"}', "no list of numbers"),
         (b'{"x": [[1], [2, 3]]}', "can't be read"),
+        (b'{"x": [[1, null]]}', "can't be read"),
+        (b'{"x": [{"size": 5}]}', "can't be read"),
         (b'{"x": [Infinity]}', "Infinity is no number of JSON"),
         (b'{"x": [1e999]}', "hold NaN, infinite"),
         (npy(np.float32(1)), "a single number"),

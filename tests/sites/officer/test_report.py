@@ -185,3 +185,13 @@ def test_what_is_no_home_or_no_page_is_refused(tmp_path):
         reports.write(tmp_path)
     with pytest.raises(QuorateError, match=r"--out north\.html"):
         reports.write(site_in(tmp_path).home, to=tmp_path / "north.csv")
+
+
+@pytest.mark.filterwarnings("ignore:.*sent.jsonl` is damaged")
+def test_a_page_says_that_the_list_of_messages_is_damaged(tmp_path):
+    site = site_in(tmp_path)
+    add(site)
+    assert "incomplete" not in report(site, tmp_path)[0]
+    sent = site.home / "sent.jsonl"
+    sent.write_bytes(sent.read_bytes()[:-40])
+    assert re.search(r"list of sent messages is incomplete: \S+ has 1 damaged line\.", report(site, tmp_path)[0])
