@@ -61,7 +61,7 @@ def run_pytest(folder, *words):
 )
 def test_each_test_is_in_one_tier(project, tier, expected):
     _, out = run_pytest(project, "--tier", tier, "--collect-only", "-q")
-    assert (re.findall(r"^test_a.py::test_(\S+)$", out, re.MULTILINE)) == expected.split()
+    assert set(re.findall(r"^test_a.py::test_(\S+)$", out, re.MULTILINE)) == expected
 
 
 @pytest.mark.processes

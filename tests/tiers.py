@@ -89,8 +89,8 @@ class _DurationRecorder:
             self.seconds[report.nodeid] += report.duration
 
     def pytest_sessionfinish(self) -> None:
-        measured = {function_id(test) for test in self.seconds}
-        kept = [test for test in read_integration_list() if function_id(test) not in measured]
+        measured = {*self.seconds, *map(function_id, self.seconds)}
+        kept = [test for test in read_integration_list() if test not in measured]
         header = [line for line in INTEGRATION.read_text().splitlines() if line.startswith("#")]
         INTEGRATION.write_text("\n".join([*header, *sorted([*kept, *select_integration_tests(self.seconds)])]) + "\n")
 
