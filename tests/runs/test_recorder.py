@@ -186,3 +186,8 @@ def test_a_checkpoint_of_other_codecs_is_refused(recorder, training, tmp_path):
             "\nhint: restore [[codec]], or begin a new run"
         )
     assert record.restore(0, tree, {"exchange": {"residual": torch.zeros(d)}})[0] == 3
+
+
+def test_the_time_before_a_resumption_counts(recorder):
+    facts = recorder().facts() | {"wall_seconds": 100_000.0}
+    assert recorder(Checkpoint(3, {}, {}, [facts])).wall_seconds >= 100_000

@@ -102,3 +102,13 @@ def test_as_many_examples_are_computed_at_a_time_as_fit_into_memory(monkeypatch)
     parts = private.of_examples(parameters, X, Y)
     assert sizes == [7, 7, 6]
     assert torch.allclose(parts[1], whole[1], atol=1e-6)
+
+
+@pytest.mark.parametrize("clip_norm", [0.1, 5.0])
+def test_the_noise_has_the_deviation_of_the_paper(clip_norm):
+    """Abadi et al. (2016), algorithm 1: the noise multiplier times the clip norm, over the expected batch size."""
+    gradient = gradient_of(nn.Sequential(nn.Linear(3, 2500)))
+    private = PrivateGradient(gradient, clip_norm, 2.0, 4, stream_of(bytes(32)))
+    (empty,) = private.marked([torch.empty(0, dtype=torch.int64)])
+    _, noise = private(gradient.layout.flatten(gradient.objective), Batch(empty, 1, (), Rand(0)))
+    assert float(noise.std()) == pytest.approx(2.0 * clip_norm / 4, rel=0.03)

@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
-from quorate.serving.language.completions import Completions
+from quorate.serving.language.completions import Completions, _Request
 from quorate.serving.language.endpoint import handler
 from tests.tasks.language.test_generation import Says
 
@@ -120,3 +120,11 @@ def test_the_openai_package_reads_all_replies(url):
             client.completions.create(model="other", prompt="a")
         with pytest.raises(openai.BadRequestError):
             client.completions.create(model="mine", prompt="a", temperature=-1)
+
+
+def test_each_choice_of_a_seeded_request_has_a_repeatable_seed_of_its_own():
+    first, second = (
+        [_Request(model="mine", seed=7).sampling(choice, 16).seed for choice in range(3)] for _ in range(2)
+    )
+    assert first == second
+    assert len(set(first)) == 3

@@ -106,3 +106,9 @@ def test_few_people_are_protected(tmp_path):
     rules = Rules(**RULES | {"min_people": 50})
     assert list(violations.of_data(60, None, rules)) == []
     assert list(violations.of_data(60, 40, rules)) == ["`min_people = 50`, and this site's data have 40 people"]
+
+
+@pytest.mark.parametrize("written", ["Patient_ID", "patient id"])
+def test_a_forbidden_column_is_recognised_however_the_rule_spells_it(tmp_path, written):
+    (found,) = broken(tmp_path, RECIPE.replace('"readmitted"', '"patient_id"'), never=(written,))
+    assert "`never`" in found
