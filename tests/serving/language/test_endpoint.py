@@ -123,8 +123,6 @@ def test_the_openai_package_reads_all_replies(url):
 
 
 def test_each_choice_of_a_seeded_request_has_a_repeatable_seed_of_its_own():
-    first, second = (
-        [_Request(model="mine", seed=7).sampling(choice, 16).seed for choice in range(3)] for _ in range(2)
-    )
+    first, second = ([_Request(model="mine", seed=7).sampling(n, 16).seed for n in range(3)] for _ in range(2))
     assert first == second
     assert len(set(first)) == 3
