@@ -6,6 +6,12 @@ from quorate.core.errors import RunError
 from quorate.privacy.homomorphic.scheme import Scheme, load_scheme
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave tests of OpenFHE to `make test-all`, which installs it."""
+    if "openfhe" in item.fixturenames:
+        item.add_marker(pytest.mark.integration)
+
+
 @pytest.fixture(scope="session")
 def openfhe() -> None:
     """Skips if no Python has the package openfhe."""
