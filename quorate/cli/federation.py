@@ -24,9 +24,10 @@ from quorate.cli.federation_identity import (
     write_output,
 )
 from quorate.cli.federation_prediction import predict, relay
-from quorate.cli.federation_queue import MetricsAddress, PageAddress, cancel, queue, repeat, submit
+from quorate.cli.federation_queue import MetricsAddress, PageAddress, cancel, check_allowed_hosts, queue, repeat, submit
 from quorate.cli.options import (
     INTERRUPTED,
+    AllowHost,
     Json,
     Proxy,
     RecipeFile,
@@ -94,6 +95,7 @@ def serve(
     metrics: MetricsAddress = None,
     seed: Seed = None,
     as_json: Json = False,
+    allow_host: AllowHost = None,
 ) -> None:
     """Run a federation's server: it trains with its clients by the recipe, and relays what they send to each other.
 
@@ -106,6 +108,7 @@ def serve(
     from quorate.runs.federation import roles
     from quorate.runs.federation.operators import Ports
 
+    hosts = check_allowed_hosts(allow_host, page, metrics)
     if recipe.is_dir():
         from quorate.sites.queue.serve import serve as serve_queue
 
@@ -115,9 +118,9 @@ def serve(
             own = ServerIdentity.load(identity)
             with ExitStack() as served:
                 if page is not None:
-                    served.enter_context(_page(page, recipe, own))
+                    served.enter_context(_page(page, recipe, own, hosts))
                 if metrics is not None:
-                    served.enter_context(_metrics(metrics, recipe))
+                    served.enter_context(_metrics(metrics, recipe, hosts))
                 serve_queue(recipe, own, data, Ports(address, control), _log)
         except KeyboardInterrupt:
             _log("the same command continues the queue")
@@ -131,19 +134,19 @@ def serve(
         print_result(result, run_folder.read(where), as_json)
 
 
-def _metrics(address: str, queue: Path) -> AbstractContextManager[str]:
+def _metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
     require("metrics", "prometheus_client")
     from quorate.sites import monitoring
     from quorate.sites.queue.entries import Queue
 
-    return monitoring.watched_at(address, monitoring.of_queue(Queue(queue)), _log)
+    return monitoring.watched_at(address, monitoring.of_queue(Queue(queue)), _log, hosts)
 
 
-def _page(address: str, queue: Path, identity: ServerIdentity) -> AbstractContextManager[str]:
+def _page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
     from quorate.sites.pages import operator_page, server
     from quorate.sites.queue.entries import Queue
 
-    return server.shown_at(address, operator_page.page(Queue(queue), identity), _log)
+    return server.shown_at(address, operator_page.page(Queue(queue), identity), _log, hosts)
 
 
 @app.command(rich_help_panel=_TRAIN)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -9,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli.federation_identity import require_installed, write_output
-from quorate.cli.federation_queue import MetricsAddress, PageAddress
-from quorate.cli.options import INTERRUPTED, Json, Proxy, err_console, out_console
+from quorate.cli.federation_queue import MetricsAddress, PageAddress, check_allowed_hosts
+from quorate.cli.options import INTERRUPTED, AllowHost, Json, Proxy, err_console, out_console
 from quorate.core.errors import RecipeError
 from quorate.core.extras import require
 from quorate.core.files import to_json
@@ -44,6 +45,7 @@ def attend(
     proxy: Proxy = None,
     page: PageAddress = None,
     metrics: MetricsAddress = None,
+    allow_host: AllowHost = None,
 ) -> None:
     """Stay connected, and take part in each training that this site's rules allow; its data stay on this machine."""
     require_installed()
@@ -51,36 +53,39 @@ def attend(
     from quorate.network.signals import run_until_signal
     from quorate.sites.site.attend import Attendant
 
+    hosts = check_allowed_hosts(allow_host, page, metrics)
     use_proxy(proxy)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
     try:
         attendant = Attendant(bundle, folder, data, rules, code, _log)
         with ExitStack() as served:
             if page is not None:
-                served.enter_context(_page(page, attendant, rules, bundle))
+                served.enter_context(_page(page, attendant, rules, bundle, hosts))
             if metrics is not None:
-                served.enter_context(_metrics(metrics, attendant, bundle))
+                served.enter_context(_metrics(metrics, attendant, bundle, hosts))
             run_until_signal(attendant.run())
     except KeyboardInterrupt:
         _log("disconnected; the same command continues")
         raise typer.Exit(INTERRUPTED) from None
 
 
-def _page(address: str, attendant: Attendant, rules: Path, bundle: Path) -> AbstractContextManager[str]:
+def _page(
+    address: str, attendant: Attendant, rules: Path, bundle: Path, hosts: Sequence[str]
+) -> AbstractContextManager[str]:
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.sites.pages import server, site_page
 
     shown = site_page.page(attendant.site, rules, ClientIdentity.load(bundle), lambda: attendant.connected)
-    return server.shown_at(address, shown, _log)
+    return server.shown_at(address, shown, _log, hosts)
 
 
-def _metrics(address: str, attendant: Attendant, bundle: Path) -> AbstractContextManager[str]:
+def _metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
     require("metrics", "prometheus_client")
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.sites import monitoring
 
     watched = monitoring.of_site(attendant.site, ClientIdentity.load(bundle), lambda: attendant.connected)
-    return monitoring.watched_at(address, watched, _log)
+    return monitoring.watched_at(address, watched, _log, hosts)
 
 
 def _log(text: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ from rich.table import Table
 
 from quorate.cli.federation_identity import write_output
 from quorate.cli.options import Json, out_console
+from quorate.core.errors import RecipeError
 from quorate.core.files import to_json
 
 Folder = Annotated[Path, typer.Argument(help="The queue's folder, on the server's machine.", show_default=False)]
@@ -36,6 +38,13 @@ PageAddress = Annotated[
 _FEWEST = 3  # clients for which a recipe is checked, if there are none yet
 _EVENTS = 10  # that are shown
 _LOOK = 0.5  # seconds between two looks at the queue
+
+
+def check_allowed_hosts(names: list[str] | None, page: str | None, metrics: str | None) -> Sequence[str]:
+    """Return the names of `--allow-host`, and refuse them if nothing is served over HTTP."""
+    if names and page is None and metrics is None:
+        raise RecipeError("--allow-host is for --page and --metrics, and neither is given", "--page 8080")
+    return names or ()
 
 
 def submit(

@@ -42,6 +42,15 @@ Proxy = Annotated[
         show_default=False,
     ),
 ]
+AllowHost = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow-host",
+        metavar="NAME[:PORT]",
+        help="A further name under which this HTTP server is reached, such as that of a proxy. May be repeated.",
+        show_default=False,
+    ),
+]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on the last line.")]
 Seed = Annotated[int | None, typer.Option(help="Replaces the recipe's seed.", show_default=False)]
 

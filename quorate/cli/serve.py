@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from pathlib import Path
@@ -13,7 +13,7 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import Data, RunFolder, err_console, out_console, shown
+from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, shown
 from quorate.core.errors import RecipeError
 
 if TYPE_CHECKING:
@@ -97,11 +97,13 @@ def serve(
         typer.Option("--client", metavar="I", help="The personal model of a client, in personalised learning."),
     ] = None,
     data: Data = None,
+    allow_host: AllowHost = None,
 ) -> None:
     """Answer requests with the model of a run until Ctrl-C: POST /predict, GET /health, GET /metrics.
 
     A language model speaks OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
     """
+    from quorate.network.allowed_hosts import parse_names
     from quorate.serving.endpoint.roles import NextSettings
     from quorate.serving.endpoint.start import Asked, running
     from quorate.serving.tiers.batching import BatchSettings
@@ -129,9 +131,11 @@ def serve(
         log=_log,
     )
     has_http = role in (None, Role.DEVICE, Role.LEADER)
+    if parse_names(allow_host or ()) and not (http or has_http):
+        raise RecipeError("--allow-host is for the HTTP endpoint, and this role has none", f"--http {_HTTP}")
     with _stopped_by_ctrl_c(), ExitStack() as stack:
         served = stack.enter_context(running(asked))
-        _announce(stack, served, http or (_HTTP if has_http else None))
+        _announce(stack, served, http or (_HTTP if has_http else None), allow_host or ())
         if shown():
             from quorate.cli import serving_table
 
@@ -154,7 +158,7 @@ def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed:
         raise RecipeError(f"--as {role.value} needs --{needed}", made if needed == "identity" else invited)
 
 
-def _announce(stack: ExitStack, running: Running, http: str | None) -> None:
+def _announce(stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str]) -> None:
     """Begin to answer HTTP, and print where this tier listens."""
     from quorate.serving.endpoint import http_endpoint
 
@@ -162,7 +166,7 @@ def _announce(stack: ExitStack, running: Running, http: str | None) -> None:
         out_console.print(f"{running.role}: listening for other machines at {running.address}", markup=False)
     if http is not None:
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)
-        url = stack.enter_context(http_endpoint.listening(http, endpoint, running.handler))
+        url = stack.enter_context(http_endpoint.listening(http, endpoint, running.handler, allowed_hosts))
         paths = {path: how for path, how in running.handler.routes.items() if running.service or path != "/predict"}
         out_console.print(
             f"{running.role}: {url}  ({', '.join(f'{how} {path}' for path, how in paths.items())})", markup=False

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Iterable, Mapping
+import ssl
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from quorate.core.errors import QuorateError
+from quorate.core.log import Problem, log_to_stderr
+from quorate.network.background import describe, place_of
 from quorate.network.http_server import PublicServer
 
 _BLOCK = 1 << 16  # bytes
@@ -38,7 +42,7 @@ class RequestHandler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     server_version, sys_version = "quorate", ""
-    _awaits_continue = _has_unread_body = False
+    _awaits_continue = _has_unread_body = _has_answered = False
 
     @classmethod
     def bind(cls, **attributes: object) -> type[Self]:
@@ -48,6 +52,13 @@ class RequestHandler(BaseHTTPRequestHandler):
     def route(self, method: str, path: str) -> None:
         """Answer a GET or POST request for a path without its query, or raise `Refused`. HEAD arrives as GET."""
         raise NotImplementedError
+
+    def methods(self, path: str) -> Sequence[str]:
+        """Return which of GET and POST a path takes; all other methods are refused."""
+        return "GET", "POST"
+
+    def check_sender(self) -> None:
+        """Raise `Refused` if a request is not to be answered, whatever its method and path."""
 
     def refuse(self, refused: Refused) -> None:
         """Send the response to a refused request."""
@@ -109,6 +120,14 @@ class RequestHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self._handle("POST")
 
+    def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
+        """Refuse an unknown method or a malformed request in this server's format; the base class would send HTML."""
+        self.close_connection = True
+        if code == HTTPStatus.NOT_IMPLEMENTED:
+            self._handle(self.command)
+        else:
+            self.refuse(Refused(HTTPStatus(code), (message or HTTPStatus(code).phrase)[:200]))
+
     def handle_expect_100(self) -> bool:
         """Leave `100 Continue` to `read_body`, so that a client does not send a body that is refused."""
         self._awaits_continue = True
@@ -120,18 +139,35 @@ class RequestHandler(BaseHTTPRequestHandler):
     def _handle(self, method: str) -> None:
         lengths = self.headers.get_all("Content-Length", ["0"])
         self._has_unread_body = lengths != ["0"] or "Transfer-Encoding" in self.headers
+        path, self._has_answered = self.path.partition("?")[0], False
         try:
+            self.check_sender()
+            if method not in (taken := self.methods(path)):
+                hint = f"{' or '.join(taken)} {path[:100]}"
+                raise Refused(HTTPStatus.METHOD_NOT_ALLOWED, f"{path[:100]} does not take {method[:20]}", hint)
             if method != "POST" and lengths != ["0"]:  # `read_body` checks that of a POST
                 self._stated_length()
-            self.route(method, self.path.partition("?")[0])
+            self.route(method, path)
         except Refused as refused:
             self.refuse(refused)
         except tuple(self.error_statuses) as error:
             status = next(status for kind, status in self.error_statuses.items() if isinstance(error, kind))
             self.refuse(Refused(status, error.problem, error.hint))
+        except (ConnectionError, TimeoutError, ssl.SSLError):  # nobody would read an answer
+            raise
+        except Exception as error:
+            self._fail(error)
         if self._has_unread_body:
             self._discard_body()
         self._awaits_continue = False
+
+    def _fail(self, error: Exception) -> None:
+        """Log an unexpected error, and answer with status 500; strangers don't learn its cause."""
+        _log_once(f"an HTTP request has failed: {type(error).__name__}{place_of(error)}")
+        self.close_connection = True
+        if not self._has_answered:
+            cause = "" if isinstance(self.server, PublicServer) else f": {describe(error)}"
+            self.refuse(Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the server has failed{cause}"))
 
     def _stated_length(self) -> str:
         length, *others = self.headers.get_all("Content-Length", [""])
@@ -150,10 +186,18 @@ class RequestHandler(BaseHTTPRequestHandler):
     def _send_head(self, status: HTTPStatus, kind: str, length: int | None, headers: Mapping[str, str]) -> None:
         if isinstance(self.server, PublicServer):
             self.server.set_deadline(self.connection, length or 0)
+        self._has_answered = True
         self.send_response(status)
         own = {"Content-Type": kind} | ({} if length is None else {"Content-Length": str(length)})
+        if status == HTTPStatus.METHOD_NOT_ALLOWED:
+            own["Allow"] = ", ".join(self.methods(self.path.partition("?")[0])).replace("GET", "GET, HEAD")
         if self.close_connection or self._has_unread_body or not self.keep_alive:
             own["Connection"] = "close"  # with this header, `send_header` sets `close_connection`
         for name, value in {**own, **self.common_headers, **headers}.items():
             self.send_header(name, value)
         self.end_headers()
+
+
+@cache
+def _log_once(text: str) -> None:
+    log_to_stderr(Problem(text))

@@ -12,6 +12,8 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
+from quorate.network.background import start_thread
+
 
 class LimitedServer(ThreadingHTTPServer):
     """Serves a limited number of connections at a time.
@@ -123,8 +125,7 @@ class PublicServer(LimitedServer):
 @contextmanager
 def in_background(server: ThreadingHTTPServer) -> Iterator[None]:
     """Answer requests while the context lasts."""
-    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.1}, daemon=True)
-    thread.start()
+    thread = start_thread(lambda: server.serve_forever(poll_interval=0.1), f"HTTP server at port {server.server_port}")
     try:
         yield
     finally:

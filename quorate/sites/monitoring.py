@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -22,7 +22,9 @@ from prometheus_client.metrics_core import GaugeMetricFamily
 
 from quorate.core.errors import RunError
 from quorate.federated.round_log import read_rounds
+from quorate.network import background
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.allowed_hosts import AllowedHosts, parse_names
 from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.network.identity import x509
@@ -60,7 +62,7 @@ class Watched:
 
     Args:
         metrics: returns them as they are now.
-        problem: returns why all is not well; "" if it is.
+        problem: returns why all is not well; "" if it is. `/health` adds the failures of background tasks.
     """
 
     metrics: Callable[[], Iterator[Metric]]
@@ -139,43 +141,57 @@ class _Collector:
             yield family
 
 
+class _Server(LimitedServer):
+    hosts: AllowedHosts
+
+
 class _Handler(RequestHandler):
     watched: Watched
+    server: _Server
     timeout = _SECONDS
 
+    def check_sender(self) -> None:
+        self.server.hosts.require_host(self.headers)
+        self.server.hosts.require_origin(self.headers)
+
+    def methods(self, path: str) -> Sequence[str]:
+        return ("GET",)
+
     def route(self, method: str, path: str) -> None:
-        if method != "GET":
-            self.send_error(HTTPStatus.NOT_IMPLEMENTED, f"Unsupported method ({method!r})")
-        elif path == "/metrics":
+        if path == "/metrics":
             registry = CollectorRegistry()
             registry.register(_Collector(self.watched))
             self.send(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(registry))
         elif path == "/health":
-            problem = self.watched.problem()
+            problem = "; ".join(filter(None, (background.failures(), self.watched.problem())))
             status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
             self.send(status, "application/json", json.dumps({"ok": not problem, "problem": problem}).encode())
         else:
             raise Refused(HTTPStatus.NOT_FOUND, "there are /metrics and /health")
 
     def refuse(self, refused: Refused) -> None:
-        self.send(refused.status, "text/plain", f"{refused.problem}\n".encode())
+        hint = "" if refused.hint is None else f"; {refused.hint}"
+        self.send(refused.status, "text/plain", f"{refused.problem}{hint}\n".encode())
 
 
 @contextmanager
-def watched_at(address: str, watched: Watched, log: Log) -> Iterator[str]:
+def watched_at(address: str, watched: Watched, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
     """Answer programs that watch while the context lasts, and yield the address.
 
     Args:
         address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
+        allowed_hosts: Further names under which it is reached, as NAME or NAME:PORT.
 
     Raises:
         QuorateError: if it is no address, or can't be listened at.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
+    named = parse_names(allowed_hosts)
     try:
-        server = LimitedServer((host, port), _Handler.bind(watched=watched), _CONNECTIONS)
+        server = _Server((host, port), _Handler.bind(watched=watched), _CONNECTIONS)
     except OSError as error:
         raise RunError(f"can't listen at {address} for metrics: {error.strerror}", "--metrics 9100") from error
+    server.hosts = AllowedHosts.for_programs(host, server.server_name, named)
     at = f"http://{format_address(host, server.server_port)}"
     log(f"for monitoring: {at}/metrics and {at}/health")
     with in_background(server):

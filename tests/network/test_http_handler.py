@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import ssl
 from contextlib import contextmanager
@@ -95,12 +96,37 @@ def test_every_server_refuses_an_invalid_length(served):
     assert ask(url, "GET", valid, "Content-Length: 0", "Content-Length: 0")[0] == status
 
 
+@pytest.mark.parametrize("method", ["PUT", "DELETE", "OPTIONS", "PATCH", "BREW"])
+def test_other_methods_are_refused_in_the_format_of_the_server(served, method):
+    url, valid, _ = served
+    status, headers, content = ask(url, method, valid, "Content-Length: 2", body=b"{}")
+    assert (status, headers["Content-Type"]) == (405, ask(url, "GET", "/nothing")[1]["Content-Type"])
+    assert headers["Allow"].startswith("GET, HEAD")
+    assert f"does not take {method}".encode() in content
+
+
+def test_a_malformed_request_is_refused_in_the_format_of_the_server():
+    with endpoint(None) as (url, _, _):
+        head, _, content = exchange(url, b"GET /a b HTTP/1.1\r\n").partition(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 400")
+    assert "Bad request syntax" in json.loads(content)["error"]
+
+
+def test_an_unexpected_error_is_answered_and_logged(echo, capsys):
+    status, _, content = ask(echo, "GET", "/error")
+    assert status == 500
+    assert b"KeyError: 'missing' (test_http_handler.py:" in content
+    assert "an HTTP request has failed: KeyError (test_http_handler.py:" in capsys.readouterr().err
+
+
 class Echo(RequestHandler):
     max_body, keep_alive, timeout = 10, True, 20
 
     def route(self, method, path):
         if path == "/file":
             self.send_file("text/plain", self.file)
+        elif path == "/error":
+            raise KeyError("missing")
         elif path == "/events":
             self.send_events(["a", "b"])
         elif path in ("/", "/echo"):

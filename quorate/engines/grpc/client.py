@@ -51,6 +51,7 @@ from quorate.engines.grpc.protocol import (
     fitting,
 )
 from quorate.engines.grpc.renewal import keep_valid
+from quorate.network.background import start_task
 from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
@@ -113,7 +114,7 @@ class FederationClient:
                 seconds.
         """
         attempt, settings, began, outages = 0, self._settings, time.monotonic(), OutageLog(self._log)
-        renewing = asyncio.create_task(keep_valid(self._identity, settings, self._log))
+        renewing = start_task(keep_valid(self._identity, settings, self._log), "certificate renewal", self._log)
         self._last_contact = began
         if self._problem is not None:
             self._log(Problem(f"{self._problem.problem}; this client informs the server, and ends"))
@@ -205,7 +206,7 @@ class FederationClient:
             await self._send(Ready(held=tuple(store.chunks.locations())[:14_000], busy=self._request or None))
             if self._problem is not None:
                 await self._end(self._problem)
-            signs = asyncio.create_task(self._show_life(call))
+            signs = start_task(self._show_life(call), "heartbeat", self._log)
             try:
                 while True:
                     header, content = await self._receive(call)
@@ -316,7 +317,7 @@ class FederationClient:
             return
         received, self._partial = self._partial, None
         self._request = received.header.id
-        self._processing = asyncio.create_task(self._process(received.header, received.content))
+        self._processing = start_task(self._process(received.header, received.content), "request processing", self._log)
 
     async def _process(self, header: RequestHeader, content: Tensor) -> None:
         assert self._store is not None
@@ -362,7 +363,7 @@ class FederationClient:
     def _upload_reply(self, start: int) -> None:
         """Send the stored reply from a byte on, if there is one."""
         if self._reply is not None and self._call is not None:
-            self._uploading = asyncio.create_task(self._upload(self._reply, start))
+            self._uploading = start_task(self._upload(self._reply, start), "reply upload", self._log)
             self._uploads.add(self._uploading)
             self._uploading.add_done_callback(self._uploads.discard)
 
@@ -396,7 +397,7 @@ class FederationClient:
                 if self._call is call:
                     await self._send(header)
 
-        task = asyncio.create_task(send())
+        task = start_task(send(), "message sending", self._log)
         self._uploads.add(task)
         task.add_done_callback(self._uploads.discard)
 

@@ -17,6 +17,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import SERVICE
+from quorate.network.background import start_task
 from quorate.network.channels import call_once
 from quorate.network.identity import expiry, provisioning, x509
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, by_hand
@@ -65,7 +66,7 @@ async def while_renewing(
     main: Coroutine[Any, Any, T], identity: ClientIdentity, settings: FederationSettings, log: Callable[[str], None]
 ) -> T:
     """Return a coroutine's result, and meanwhile keep a client's certificate valid; see `keep_valid`."""
-    renewing = asyncio.create_task(keep_valid(identity, settings, log))
+    renewing = start_task(keep_valid(identity, settings, log), "certificate renewal", log)
     try:
         return await main
     finally:

@@ -40,6 +40,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.participants import CONNECTIONS, PARTICIPANT
 from quorate.federated.round_log import RoundLog
+from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
@@ -188,7 +189,7 @@ class FederationServer(StoredRounds):
         return bool(await Await(lambda: self._arrivals(until)))
 
     async def _arrivals(self, until: float) -> bool:
-        reminding = asyncio.create_task(self._remind())
+        reminding = start_task(self._remind(), "reminder of missing clients", self._rules.log)
         try:
             return await self._wait(lambda: self.sessions.present() != self._present, until)
         finally:
@@ -396,7 +397,7 @@ class FederationServer(StoredRounds):
             Stopped: if the run is stopped.
             RunError: if the task fails, or too few clients are left.
         """
-        timeouts = asyncio.create_task(self.sessions.enforce_timeouts())
+        timeouts = start_task(self.sessions.enforce_timeouts(), "client timeouts", self._rules.log)
         future = asyncio.wrap_future(
             start_program(program(self), self._loop, lambda error: stopped(self.size, self._done + 1, error))
         )

@@ -5,7 +5,6 @@ Everything here runs on the event loop.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -33,6 +32,7 @@ from quorate.engines.grpc.protocol import (
 from quorate.engines.grpc.server_storage import PartialReply, stored_reply
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions, SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, unframe
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import byte_ranges, mismatch
@@ -59,7 +59,7 @@ class Servicer:
                 session.bytes_down += sent
 
         stream = ClientStream(context, count)
-        writer = asyncio.create_task(stream.write())
+        writer = start_task(stream.write(), "stream writer", self._rules.log)
         try:
             session = await self._admit(context, stream)
             while session is not None and (data := await stream.receive()) is not None:

@@ -19,6 +19,7 @@ from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
 from quorate.network.addresses import format_address
+from quorate.network.background import start_task
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
@@ -100,7 +101,7 @@ def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
 async def _all_connected(server: FederationServer) -> AsyncIterator[None]:
     """Wait until all clients are connected, so that the first selection is from all of them, as in a simulation."""
     deadline = time.monotonic() + _START_SECONDS
-    watching = asyncio.create_task(_end_with_clients(server))
+    watching = start_task(_end_with_clients(server), "check for ended clients")
     clients = server.sessions.clients  # in a resumed run, some may be excluded, or have a request since before
     while any(each.stream is None and each.excluded is None for each in clients) and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)

@@ -14,6 +14,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import typed
 from quorate.engines.grpc.control_plane import ControlHandlers, Status, control_server
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.identity.expiry import Reminders, days_left
 from quorate.runs import run_folder
@@ -107,8 +108,8 @@ async def control_port(
     _, control = ports.of(identity)
     reminding = partial(remind, identity, Reminders(), invited, log)
     repeated = [
-        asyncio.create_task(_repeat(end_revoked, REVOCATION_SECONDS)),
-        asyncio.create_task(_repeat(reminding, INTERVAL)),
+        start_task(_repeat(end_revoked, REVOCATION_SECONDS), "check for revoked clients", log),
+        start_task(_repeat(reminding, INTERVAL), "certificate reminders", log),
     ]
     handlers = ControlHandlers(partial(_described, handlers.status, where, identity), handlers.stop)
     try:

@@ -1,18 +1,21 @@
 """An HTTP endpoint for predictions: POST /predict, GET /health and GET /metrics, all of which answer in JSON.
 
-It has no authentication and no TLS, and so listens on this machine only, unless it is told otherwise.
+It has no authentication and no TLS, and so listens on this machine only, unless it is told otherwise. It refuses
+requests of other web pages; see `quorate.network.allowed_hosts`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any, ClassVar, NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import to_json
+from quorate.network import background
 from quorate.network.addresses import format_address, parse_address
+from quorate.network.allowed_hosts import AllowedHosts, parse_names
 from quorate.network.http_handler import Refused as Refused
 from quorate.network.http_handler import RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
@@ -43,6 +46,7 @@ class Endpoint(NamedTuple):
 
 class _Server(LimitedServer):
     endpoint: Endpoint
+    hosts: AllowedHosts
 
 
 class Handler(RequestHandler):
@@ -59,21 +63,30 @@ class Handler(RequestHandler):
         QuorateError: HTTPStatus.BAD_REQUEST,
     }
 
+    def check_sender(self) -> None:
+        """Refuse a foreign `Host` or `Origin`."""
+        self.server.hosts.require_host(self.headers)
+        self.server.hosts.require_origin(self.headers)
+
+    def methods(self, path: str) -> Sequence[str]:
+        """Return the method of a path in `routes`."""
+        return (self.routes[path],) if path in self.routes else super().methods(path)
+
     def route(self, method: str, path: str) -> None:
         """Check a request against `routes`, and pass it to `respond`."""
         body = self.read_body() if method == "POST" else b""
         if path not in self.routes:
             known = ", ".join(f"{how} {where}" for where, how in self.routes.items())
             raise Refused(HTTPStatus.NOT_FOUND, f"there is no {path[:100]}", known)
-        if self.routes[path] != method:
-            raise Refused(
-                HTTPStatus.METHOD_NOT_ALLOWED, f"{path} does not take {method}", f"{self.routes[path]} {path}"
-            )
         self.respond(path, body)
 
     def respond(self, path: str, body: bytes) -> None:
         """Answer a request for one of the paths."""
-        self.answer(HTTPStatus.OK, self._result(path, body))
+        result = self._result(path, body)
+        if path == "/health" and (problem := background.failures()):
+            self.answer(HTTPStatus.SERVICE_UNAVAILABLE, {**result, "status": "failed", "problem": problem})
+        else:
+            self.answer(HTTPStatus.OK, result)
 
     def _result(self, path: str, body: bytes) -> Mapping[str, Any]:
         endpoint = self.server.endpoint
@@ -108,21 +121,25 @@ def described(answer: Prediction) -> dict[str, Any]:
 
 
 @contextmanager
-def listening(address: str, endpoint: Endpoint, handler: type[Handler] = Handler) -> Iterator[str]:
+def listening(
+    address: str, endpoint: Endpoint, handler: type[Handler] = Handler, allowed_hosts: Sequence[str] = ()
+) -> Iterator[str]:
     """Answer requests while the context lasts, and yield the URL.
 
     Args:
         address: HOST:PORT; port 0 takes a free one.
         handler: of requests.
+        allowed_hosts: Further names under which the endpoint is reached, as NAME or NAME:PORT.
 
     Raises:
         QuorateError: if that is not possible.
     """
     host, port = parse_address(address, min_port=0)
+    named = parse_names(allowed_hosts)
     try:
         server = _Server((host, port), handler, _CONNECTIONS, _BUSY)
     except OSError as error:
         raise RunError(f"can't listen at {address}: {error.strerror}", "another --http, e.g. 127.0.0.1:8080") from error
-    server.endpoint = endpoint
+    server.endpoint, server.hosts = endpoint, AllowedHosts.for_programs(host, server.server_name, named)
     with in_background(server):
         yield f"http://{format_address(host, server.server_port)}"

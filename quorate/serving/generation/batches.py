@@ -15,6 +15,7 @@ import torch
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.registry import short
+from quorate.network.background import start_thread
 from quorate.tasks.language.generation import Computer, Continuation, Sampling
 from quorate.tasks.language.model import LanguageModel
 
@@ -55,8 +56,7 @@ class Batches:
         self._model, self._computer, self._most = model, computer, most
         self._waiting, self._under_way = deque[_Asked](), list[_Asked]()
         self._changed, self._closed, self._count = threading.Condition(), False, 0
-        self._thread = threading.Thread(target=self._work, daemon=True)
-        self._thread.start()
+        self._thread = start_thread(self._work, "text generation")
 
     def tokens_after(self, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
         """Return the tokens that follow a prompt, up to the one that ends the text; they are computed from now on.

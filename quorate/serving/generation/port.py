@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import grpc
 
 from quorate.core.errors import QuorateError
 from quorate.network import secure_server
+from quorate.network.background import start_thread
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.serving.generation.chain import Chain, Stage, Step
@@ -95,10 +95,8 @@ class LeaderPort:
         name, blocks = self._welcomed(messages, context)
         connection = _Connection()
         connection.outgoing.put(frame(Hold(blocks=tuple(blocks))))
-        reading = threading.Thread(target=self._read, args=(name, connection, messages), daemon=True)
-        reading.start()
-        watching = threading.Thread(target=self._watch, args=(connection, context), daemon=True)
-        watching.start()
+        start_thread(lambda: self._read(name, connection, messages), f"messages from {name}")
+        start_thread(lambda: self._watch(connection, context), f"heartbeat to {name}")
         yield from iter(connection.outgoing.get, None)
 
     def _welcomed(self, messages: Iterator[bytes], context: Any) -> tuple[str, Sequence[int]]:

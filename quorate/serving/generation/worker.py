@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
 import grpc
 
 from quorate.core.errors import RunError
+from quorate.network.background import start_thread
 from quorate.network.channels import open_channel
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
@@ -94,8 +96,7 @@ class Worker:
         outgoing.put(frame(Hello(model=self._digest)))
         with open_channel(self._identity, address, channel_options(), blocking=True) as channel:
             self._call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(iter(outgoing.get, None))
-            beating = threading.Thread(target=self._beat, args=(outgoing, ended, self._call), daemon=True)
-            beating.start()
+            beating = start_thread(partial(self._beat, outgoing, ended, self._call), "heartbeat", self._log)
             try:
                 self._compute(self._call, outgoing, address)
             finally:

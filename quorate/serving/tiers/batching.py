@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from typing import Generic, NamedTuple, TypeVar
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.network.background import start_thread
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -56,9 +57,7 @@ class Batcher(Generic[T, R]):
         self._compute, self._settings = compute, settings
         self._queue = deque[_Waiting[T, R]]()
         self._changed, self._collecting, self._closed = threading.Condition(), threading.Lock(), False
-        self._threads = [threading.Thread(target=self._work, daemon=True) for _ in range(settings.workers)]
-        for thread in self._threads:
-            thread.start()
+        self._threads = [start_thread(self._work, f"batch worker {number}") for number in range(settings.workers)]
 
     def waiting(self) -> int:
         """Return the number of requests that wait."""

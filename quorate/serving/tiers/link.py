@@ -20,6 +20,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message, size_in_bytes
+from quorate.network.background import start_thread
 from quorate.network.channels import is_foreign, open_channel
 from quorate.network.frames import unframe
 from quorate.network.identity.credentials import ClientIdentity
@@ -93,7 +94,7 @@ class Link:
         options = [*channel_options(limit), *_RECONNECT, *_MOST_BACKOFF]
         self._channels = [open_channel(identity, address, options, blocking=True) for address in identity.addresses]
         self._current, self._pause, self._paused_until = 0, 0.0, 0.0
-        self._watcher = threading.Thread(target=self._watch, daemon=True)
+        self._watcher: threading.Thread | None = None
 
     @property
     def state(self) -> LinkState:
@@ -107,14 +108,14 @@ class Link:
             QuorateError: if it refuses this tier, or serves another model.
         """
         self._try_all(first=True)
-        self._watcher.start()
+        self._watcher = start_thread(self._watch, "link to the next tier", self._log)
 
     def close(self) -> None:
         """Close the connection; requests under way fail."""
         self._stop.set()
         for channel in self._channels:
             channel.close()
-        if self._watcher.is_alive():
+        if self._watcher is not None:
             self._watcher.join()
 
     def compute(

@@ -2,7 +2,7 @@
 
 The secret becomes a cookie. As any page that is open in the same browser can send requests here, three rules hold:
 
-- `Host` must be an address or a name of this machine, so that no other name can be made to point here (DNS rebinding).
+- `Host` must be an address, a name of this machine, or a name that is allowed; see `quorate.network.allowed_hosts`.
 - Changes are made by POST, and `Origin` must be this page.
 - The cookie is `SameSite=Strict`, and no script can read it.
 """
@@ -12,19 +12,19 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from ipaddress import ip_address
 from pathlib import Path
-from urllib.parse import parse_qs, parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qs, parse_qsl, unquote
 
 from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
-from quorate.network.addresses import format_address, is_ip, parse_address
+from quorate.network.addresses import format_address, parse_address
+from quorate.network.allowed_hosts import AllowedHosts, is_loopback, parse_names
 from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.runs.federation.handshake import Log
@@ -66,13 +66,13 @@ class _Shown:
     """A page, and who may see it.
 
     Args:
-        host: at which it listens.
+        hosts: under which it is shown.
         secret: that its address holds.
         said: what the last form has done, until it is shown.
     """
 
     page: Page
-    host: str
+    hosts: AllowedHosts
     secret: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     said: str = ""
 
@@ -84,20 +84,16 @@ class _Shown:
     def is_secret(self, text: str) -> bool:
         return hmac.compare_digest(text.encode(), self.secret.encode())
 
-    def is_own(self, host: str) -> bool:
-        """Return whether a `Host` can't have been chosen by another page; its port may be that of a tunnel."""
-        name = urlsplit(f"//{host}").hostname or ""
-        return name in ("localhost", self.host.lower()) or is_ip(name)
-
 
 class _Handler(RequestHandler):
     shown: _Shown
     timeout, max_body, common_headers = _SECONDS, _FORM_BYTES, _HEADERS
 
+    def check_sender(self) -> None:
+        self.shown.hosts.require_host(self.headers)
+
     def route(self, method: str, path: str) -> None:
         try:
-            if not self.shown.is_own(self.headers.get("Host", "")):
-                raise Refused(HTTPStatus.MISDIRECTED_REQUEST, "This page is not served under that name.")
             if method == "GET":
                 self._get(path, parse_qs(self.path.partition("?")[2], keep_blank_values=True))
             else:
@@ -109,7 +105,8 @@ class _Handler(RequestHandler):
             self._send_page(HTTPStatus.INTERNAL_SERVER_ERROR, "error", markup.alert(f"This can't be shown: {problem}"))
 
     def refuse(self, refused: Refused) -> None:
-        self._send_page(refused.status, "refused", markup.alert(refused.problem))
+        hint = "" if refused.hint is None else f" ({refused.hint})"
+        self._send_page(refused.status, "refused", markup.alert(f"{refused.problem}{hint}"))
 
     def length_refusal(self, length: str | None) -> Refused:
         return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
@@ -137,9 +134,7 @@ class _Handler(RequestHandler):
     def _post(self) -> None:
         shown = self.shown
         self._require_cookie()
-        origin = urlsplit(self.headers.get("Origin", ""))
-        if origin.scheme not in ("http", "https") or origin.netloc != self.headers["Host"]:
-            raise Refused(HTTPStatus.FORBIDDEN, "Another page has sent this form; nothing was changed.")
+        shown.hosts.require_origin(self.headers, has_cookie=True)
         try:
             shown.said = shown.page.act(dict(parse_qsl(self.read_body().decode("utf-8", "replace"))))
         except QuorateError as error:
@@ -167,17 +162,18 @@ class _Handler(RequestHandler):
 
 
 @contextmanager
-def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
+def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
     """Show a page while the context lasts, log its address, and yield it.
 
     Args:
         address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
+        allowed_hosts: Further names under which the page is reached, as NAME or NAME:PORT.
 
     Raises:
         QuorateError: if it is no address, or can't be listened at.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
-    shown = _Shown(page, host)
+    shown = _Shown(page, AllowedHosts(host, parse_names(allowed_hosts)))
     try:
         server = LimitedServer((host, port), _Handler.bind(shown=shown), _CONNECTIONS)
     except OSError as error:
@@ -185,20 +181,19 @@ def shown_at(address: str, page: Page, log: Log) -> Iterator[str]:
     at = format_address(host, server.server_port)
     url = f"http://{at}/?token={shown.secret}"
     log(f"a page for people: {url} (whoever has this address can use it)")
-    if not _is_local(host):
+    for each in shown.hosts.urls():
+        log(f"behind a proxy with TLS, the page is at {each}/?token={shown.secret}")
+    if not is_loopback(server.server_name):
+        port = server.server_port
         log(
             Problem(
-                f"the page can be reached from other machines, at {at}, and the connection is not encrypted: put a"
-                f" proxy with TLS before it, or use --page {server.server_port} and"
-                f" `ssh -L {server.server_port}:localhost:{server.server_port}` to this machine"
+                f"the page can be reached from other machines, at {at}, and the connection is not encrypted: use"
+                f" `--page {port} --allow-host NAME` and a proxy on this machine that passes https://NAME to"
+                f" http://{_LOCAL}:{port}, or `--page {port}` and `ssh -L {port}:localhost:{port}` to this machine"
             )
         )
     with in_background(server):
         yield url
-
-
-def _is_local(host: str) -> bool:
-    return host == "localhost" or (is_ip(host) and ip_address(host).is_loopback)
 
 
 def required(form: Mapping[str, str], name: str) -> str:

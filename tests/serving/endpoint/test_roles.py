@@ -21,6 +21,7 @@ from quorate.serving.placement import plan
 from quorate.serving.placement.plan import Placement, TierUnits
 from quorate.serving.tiers.batching import BatchSettings
 from tests.commands import until
+from tests.network.conftest import healthy  # noqa: F401
 from tests.serving.tiers.breakable_link import breakable_link
 
 ALONE = BatchSettings(samples=1)
@@ -56,7 +57,7 @@ def test_a_client_that_asks_first_is_told_to_send_its_body(run):
             host, _, port = url.removeprefix("http://").partition(":")
             with socket.create_connection((host, int(port)), timeout=20) as client:
                 client.sendall(
-                    b"POST /predict HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+                    b"POST /predict HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
                 )
                 assert client.recv(100).startswith(b"HTTP/1.1 100 Continue")
                 client.sendall(b"[]")

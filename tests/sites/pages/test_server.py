@@ -121,6 +121,30 @@ def test_a_tunnel_may_have_another_port(browser, done):
     assert browser.ask("POST", fields={"do": "it"}, **own)[0] == 303
 
 
+@pytest.mark.parametrize("host", ["page.example", "page.example:443", "127.0.0.1:8080"])
+def test_a_named_proxy_may_keep_or_replace_the_host(host):
+    log, page = [], Page(lambda: ("", Markup("")), lambda form: "")
+    with shown_at("0", page, log.append, ["Page.Example"]) as url:
+        browser = Browser(url)
+        assert log[-1].endswith(f" https://page.example/?token={browser.secret}")
+        assert browser.ask(path=f"/?{browser.at.query}", Host=host)[0] == 200
+        browser.open()
+        assert browser.ask("POST", fields={}, Host=host, Origin="https://page.example")[0] == 303
+        for other in ("https://page.example:8443", "https://a.page.example", "https://page.example.org"):
+            assert browser.ask("POST", fields={}, Host=host, Origin=other)[0] == 403
+
+
+def test_a_proxy_that_is_not_named_has_to_forward_its_name_or_is_told_the_option(browser):
+    browser.open()
+    form = {"method": "POST", "fields": {"do": "it"}, "Origin": "https://page.example:8443"}
+    assert browser.ask(**form, **{"X-Forwarded-Host": "page.example:8443"})[0] == 303
+    assert browser.ask(**form, **{"X-Forwarded-Host": "page.example:8443", "Cookie": ""})[0] == 403
+    for status, headers in ((403, {}), (421, {"Host": "page.example:8443"})):
+        found, _, text = browser.ask(**form, **headers)
+        assert found == status
+        assert "--allow-host page.example:8443" in text
+
+
 def test_large_forms_are_not_read(browser):
     browser.open()
     assert browser.ask("POST", **{"Content-Length": "99999999"})[0] == 413
@@ -156,11 +180,12 @@ def test_a_page_for_other_machines_says_what_that_means(monkeypatch):
     page, log = Page(lambda: ("", Markup("")), lambda form: ""), []
     with shown_at("127.0.0.2:0", page, log.append):
         assert not [line for line in log if isinstance(line, Problem)]
-    monkeypatch.setattr(server, "_is_local", lambda host: False)
+    monkeypatch.setattr(server, "is_loopback", lambda host: False)
     with shown_at("127.0.0.1:0", page, log.append):
         (warning,) = [line for line in log if isinstance(line, Problem)]
     assert "can be reached from other machines" in warning
     assert "not encrypted" in warning
+    assert "--allow-host NAME" in warning
     for wrong in ("page", "127.0.0.1:99999"):
         with pytest.raises(QuorateError), shown_at(wrong, page, log.append):
             pass

@@ -29,6 +29,7 @@ from quorate.engines.grpc.peers.protocol import (
 )
 from quorate.engines.grpc.protocol import NO_REQUEST, RequestState
 from quorate.engines.grpc.stream import ClientStream
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, MessageHeader
 from quorate.network.identity import x509
 
@@ -181,7 +182,7 @@ class PeerDirectory:
             raise MalformedMessage("credentials of another client's port")
         address = member.address
         if member.check is None and member.port and address is not None and may_connect(address, address):
-            member.check = asyncio.create_task(self._reach(member, address, credentials))
+            member.check = start_task(self._reach(member, address, credentials), "check of a peer's port", self.log)
 
     async def _reach(self, member: _Member, address: Address, credentials: PortCredentials) -> None:
         if await is_reachable(address, member.port, credentials.authority):
@@ -201,7 +202,7 @@ class PeerDirectory:
             yield
             return
         self._refuse(find)
-        task = asyncio.create_task(self._keep_refusing(find))
+        task = start_task(self._keep_refusing(find), "list of refused peers", self.log)
         try:
             yield
         finally:

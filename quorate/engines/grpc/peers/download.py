@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from math import inf
 
 from quorate.engines.grpc.broadcast import PartialRequest
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage
 
 _PAUSE = 0.05  # seconds before a client that does not have a chunk yet is asked again
@@ -80,7 +81,7 @@ class ChunkDownload:
 
     async def run(self) -> None:
         """Download until each chunk has arrived, or has been requested from the server."""
-        workers = [asyncio.create_task(self._fetch_from(peer)) for peer in self._queues]
+        workers = [start_task(self._fetch_from(peer), "download from a peer") for peer in self._queues]
         try:
             while self._open:
                 left = self._deadline() - time.monotonic()

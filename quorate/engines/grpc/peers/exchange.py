@@ -25,6 +25,7 @@ from quorate.engines.grpc.peers.protocol import (
     PortOffer,
     Refused,
 )
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, MessageHeader
 from quorate.network.identity.credentials import ClientIdentity
 
@@ -153,7 +154,7 @@ class PeerExchange:
         channels = PeerChannels(self._identity, self._settings, usable)
         actions = self._actions(partial, channels)
         self._download = ChunkDownload(partial, sources, actions, timeout, max(2, _IN_FLIGHT // size))
-        self._task = asyncio.create_task(_run(self._download, channels))
+        self._task = start_task(_run(self._download, channels), "download from peers", self._log)
 
     def _is_valid(self, peer: Peer) -> bool:
         if not any(may_connect(own, peer.host) for own in self._addresses):

@@ -53,6 +53,7 @@ from quorate.engines.grpc.relay.protocol import (
 from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.renewal import while_renewing
 from quorate.engines.grpc.stream import ClientStream
+from quorate.network.background import start_task
 from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
@@ -208,7 +209,8 @@ class RelayClient:
                 self._log(f"connected to federation `{welcome.federation}` as {name}")
             self._server = admission.process
             stream = ClientStream(call, lambda sent: None)
-            writer, signs = asyncio.create_task(stream.write()), asyncio.create_task(self._show_life())
+            writer = start_task(stream.write(), "stream writer", self._log)
+            signs = start_task(self._show_life(), "heartbeat", self._log)
             try:
                 self._session.connect(stream.send_bytes, admission.received)
                 measures = await self._take_part(call)

@@ -40,6 +40,7 @@ from quorate.engines.grpc.relay.router import Router
 from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.sessions import SessionRules, pause
 from quorate.engines.trace import Trace
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ServerIdentity
 
@@ -226,7 +227,7 @@ class RelayServer:
         Raises:
             QuorateError: if a rank has failed without which the program can't continue, or the run is stopped.
         """
-        timeouts = asyncio.create_task(self._enforce_timeouts())
+        timeouts = start_task(self._enforce_timeouts(), "client timeouts", self._rules.log)
         own: Future[Any] | None = None
         if program is not None:
             node = self._own_node()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
 from typing import Any
@@ -17,6 +16,7 @@ from quorate.engines.grpc.relay.protocol import FROM_CLIENT, Acknowledgement, Ad
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
+from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, unframe
 from quorate.network.identity.credentials import ServerIdentity
 
@@ -37,7 +37,7 @@ class RelayServicer:
         """Serve one stream; gRPC calls this."""
         member: Member | None = None
         stream = ClientStream(context, lambda sent: None)
-        writer = asyncio.create_task(stream.write())
+        writer = start_task(stream.write(), "stream writer", self._rules.log)
         try:
             member = await self._admit(context, stream)
             while member is not None and (data := await stream.receive()) is not None:
