@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from quorate.engines.processes.memory_files import create_file
 from quorate.engines.processes.shared_memory import receive_with_file
 from quorate.federated.lazy_updates import materialized
 
@@ -75,7 +76,7 @@ class SharedMessage:
         file = io.BytesIO()
         self._pickler = _Pickler(file)
         self._pickler.dump(content)
-        self._pickle, self._memory = file.getvalue(), os.memfd_create("quorate")
+        self._pickle, self._memory = file.getvalue(), create_file()
         try:
             os.ftruncate(self._memory, self._pickler.end)
             start = 0

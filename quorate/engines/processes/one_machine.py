@@ -6,13 +6,16 @@ import json
 import os
 import socket
 import struct
+import sys
 import time
 from contextlib import ExitStack, suppress
+from functools import cache
 from secrets import token_hex
 from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
+from quorate.engines.processes.memory_files import create_file
 from quorate.engines.processes.shared_memory import SharedMemory
 
 VARIABLE = "QUORATE_SHARED_MEMORY"
@@ -27,23 +30,31 @@ def connect(rank: int, size: int, store: Store, timeout: float) -> dict[int, soc
     """Connect some processes by Unix sockets; each calls this.
 
     Returns:
-        A socket to each other rank; None if they are too many, or don't share a machine and its network.
+        A socket to each other rank; None if they don't share a machine and its network. Also None if they are too many,
+        or one can't create shared memory, which rank 0 says.
 
     Raises:
         RuntimeError: if not all do so in time.
     """
     if not 2 <= size <= MOST:
+        if size > MOST and rank == 0 and _all_here(size) and _machine() is not None:
+            _report_fallback(f"it is for at most {MOST} processes, and there are {size}")
         return None
     with ExitStack() as stack:
-        listener = stack.enter_context(socket.socket(socket.AF_UNIX)) if hasattr(os, "memfd_create") else None
+        listener = stack.enter_context(socket.socket(socket.AF_UNIX)) if sys.platform == "linux" else None
         own = {"machine": token_hex(8), "address": "", "token": ""}  # unlike any other's: no shared memory
         if listener is not None and (machine := _machine()) is not None:
             own = {"machine": machine, "address": f"quorate-{token_hex(_TOKEN)}", "token": token_hex(_TOKEN)}
+            own["problem"] = _find_problem()
             listener.bind(f"\0{own['address']}")  # an abstract address, of which no file remains
             listener.listen(size)
             listener.settimeout(timeout)
         found = _exchange(rank, size, store, own, timeout)
         if listener is None or len({each["machine"] for each in found}) > 1:
+            return None
+        if problems := [f"rank {other}: {each['problem']}" for other, each in enumerate(found) if each.get("problem")]:
+            if rank == 0:
+                _report_fallback(problems[0])
             return None
         peers = dict[int, socket.socket]()
         for other in range(rank):
@@ -62,6 +73,25 @@ def connect(rank: int, size: int, store: Store, timeout: float) -> dict[int, soc
         for peer in peers.values():
             peer.settimeout(None)
         return peers
+
+
+def _all_here(size: int) -> bool:
+    """Return whether the launcher has started all processes on this machine."""
+    return os.environ.get("LOCAL_WORLD_SIZE") == str(size) or "QUORATE_LAUNCHER" in os.environ
+
+
+def _find_problem() -> str:
+    """Return why this process can't create shared memory; "" if it can."""
+    try:
+        os.close(create_file())
+    except OSError as error:
+        return f"can't create a file in memory: {error.strerror}"
+    return ""
+
+
+@cache  # once for each cause
+def _report_fallback(cause: str) -> None:
+    print(f"all-reduces use gloo, which is slower than shared memory ({cause})", file=sys.stderr, flush=True)
 
 
 def _exchange(rank: int, size: int, store: Store, own: dict[str, str], timeout: float) -> list[dict[str, Any]]:

@@ -3,18 +3,19 @@
 Each process copies its tensor into memory that all map, unless it is there already. It then adds up one chunk of all
 tensors, in the order of gloo's ring, so that the bits are the same, and writes the sum into all of them. A thread does
 so as soon as all tensors are there. Messages of a few bytes tell the others how far a process is; a connection that
-closes tells that it has ended.
+closes tells that it has ended or failed.
 """
 
 from __future__ import annotations
 
 import contextlib
-import mmap
+import errno
 import os
 import selectors
 import socket
 import struct
 import threading
+import time
 import weakref
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -23,6 +24,7 @@ from queue import SimpleQueue
 import torch
 from torch import Tensor
 
+from quorate.engines.processes.memory_files import create_file, map_file
 from quorate.engines.simulator.collectives import chunk_length
 
 SUMMED = (torch.float32, torch.float64)
@@ -31,6 +33,7 @@ _MESSAGE = struct.Struct("<BQQQ")  # kind, number of the all-reduce, number of t
 _BUFFER, _FREED, _READY, _ADDED = range(4)
 _PIECE = 1 << 16  # entries that are added up at a time: what stays in a processor's cache
 _SMALLEST = 1 << 12  # bytes of a buffer
+_RETRY = 0.002  # seconds between two attempts to send a file descriptor
 
 
 class SharedMemory:
@@ -47,7 +50,10 @@ class SharedMemory:
         self._peers, self._lock, self._started = dict(peers), threading.Lock(), 0
         self._sums = dict[int, SharedSum]()
         self._left = dict[int, str]()  # why a rank takes part in no further all-reduce
+        self._broken = ""  # why this rank has closed its connections
         self._buffers = 0
+        for peer in self._peers.values():  # a send blocks if the peer is suspended
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", int(timeout) + 1, 0))
         self._own = dict[int, tuple[int, int]]()  # number and bytes of each own buffer, by its address
         self._free: dict[int, list[Tensor]] = defaultdict(list)  # own buffers by their bytes
         self._mapped: dict[int, dict[int, Tensor]] = {peer: {} for peer in peers}
@@ -64,20 +70,26 @@ class SharedMemory:
         return self._new_buffer(numel * dtype.itemsize).view(dtype)
 
     def _new_buffer(self, size: int) -> Tensor:
-        """Return memory of so many bytes that all processes map."""
-        file = os.memfd_create("quorate")
-        try:
-            os.ftruncate(file, size)
-            memory = mmap.mmap(file, size)
+        """Return memory of so many bytes that all processes map.
+
+        Raises:
+            RuntimeError: if there is none; then the all-reduces of the other processes fail, too.
+        """
+        with contextlib.ExitStack() as stack:
+            try:
+                file = create_file()
+                stack.callback(os.close, file)
+                os.ftruncate(file, size)
+                memory = map_file(file, size)
+            except OSError as error:
+                self._break(self._describe(error))
+                raise RuntimeError(self._describe(error)) from error
             buffer, number = torch.frombuffer(memory, dtype=torch.uint8), self._buffers
             self._buffers += 1
             self._own[buffer.data_ptr()] = number, size
             weakref.finalize(memory, self._forget, buffer.data_ptr(), number).atexit = False
-            for peer in self._peers.values():
-                with contextlib.suppress(OSError):  # it has ended, which the thread finds out
-                    socket.send_fds(peer, [_MESSAGE.pack(_BUFFER, 0, number, size)], [file])
-        finally:
-            os.close(file)
+            for rank in self._peers:
+                self._send(rank, _MESSAGE.pack(_BUFFER, 0, number, size), file)
         return buffer
 
     def _forget(self, address: int, number: int) -> None:
@@ -119,9 +131,33 @@ class SharedMemory:
         return self._sums[number]
 
     def _tell(self, kind: int, number: int, buffer: int = 0, size: int = 0) -> None:
+        for rank in self._peers:
+            self._send(rank, _MESSAGE.pack(kind, number, buffer, size))
+
+    def _send(self, rank: int, message: bytes, file: int | None = None) -> None:
+        """Send a message; if it is lost although the peer runs, all all-reduces fail."""
+        try:
+            if file is None:
+                self._peers[rank].sendall(message)
+            else:
+                _send_with_file(self._peers[rank], message, file, self.timeout)
+        except ConnectionError:
+            pass  # it has ended, which the receiving thread finds out
+        except BlockingIOError:
+            self._break(f"rank {rank} has read no message for {self.timeout:g} s")
+        except OSError as error:
+            self._break(f"rank {self.rank} can't send to rank {rank} ({error})")
+
+    def _break(self, why: str) -> None:
+        """Shut down all connections, so that the all-reduces of all ranks fail at once; this takes no lock."""
+        self._broken = self._broken or why
         for peer in self._peers.values():
             with contextlib.suppress(OSError):
-                peer.sendall(_MESSAGE.pack(kind, number, buffer, size))
+                peer.shutdown(socket.SHUT_RDWR)
+
+    def _describe(self, error: Exception) -> str:
+        """Return the message of this rank's own failure."""
+        return f"rank {self.rank} can't use shared memory ({error}); QUORATE_SHARED_MEMORY=0 does without it"
 
     def _note(self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0) -> bool:
         """Note how far a rank is; return whether this rank has to add up its chunk now."""
@@ -136,7 +172,10 @@ class SharedMemory:
     def _add(self) -> None:
         """Add up chunks, on a thread of its own: the one that reads must not wait until others read."""
         while (current := self._adding.get()) is not None:
-            self._add_chunk(current)
+            try:
+                self._add_chunk(current)
+            except Exception as error:
+                self._break(self._describe(error))
             del current  # and its buffers, before the next one comes
 
     def _receive(self) -> None:
@@ -148,16 +187,22 @@ class SharedMemory:
                 for key, _ in selector.select():
                     try:
                         self._receive_from(key.data)
-                    except (OSError, EOFError) as error:
+                    except Exception as error:
+                        if not isinstance(error, ConnectionError | EOFError):
+                            self._break(self._describe(error))
                         selector.unregister(key.fileobj)
-                        self._lose(key.data, f"rank {key.data} has closed the connection ({error})")
+                        self._lose(key.data, self._broken or f"rank {key.data} has closed the connection ({error})")
+        if self._broken:
+            self._lose(self.rank, self._broken)
 
     def _receive_from(self, rank: int) -> None:
         message, files = receive_with_file(self._peers[rank], _MESSAGE.size)
         kind, number, buffer, size = _MESSAGE.unpack(message)
         if kind == _BUFFER:
+            if not files:  # the kernel drops a descriptor for which a process has no room
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             try:
-                self._mapped[rank][buffer] = torch.frombuffer(mmap.mmap(files[0], size), dtype=torch.uint8)
+                self._mapped[rank][buffer] = torch.frombuffer(map_file(files[0], size), dtype=torch.uint8)
             finally:
                 os.close(files[0])
             return
@@ -177,9 +222,7 @@ class SharedMemory:
 
     def close(self) -> None:
         """Close the connections; all-reduces of the others fail if they still need this process."""
-        for peer in self._peers.values():
-            with contextlib.suppress(OSError):
-                peer.shutdown(socket.SHUT_RDWR)
+        self._break(f"rank {self.rank} has closed its connections")
         self._adding.put(None)
         for thread in self._threads:
             thread.join()
@@ -228,7 +271,7 @@ class SharedSum:
     def lose(self, left: Mapping[int, str]) -> None:
         """Fail if a rank has left before it has done its part."""
         if needed := [why for rank, why in left.items() if rank not in self._added]:
-            self._fail("; ".join(needed))
+            self._fail("; ".join(dict.fromkeys(needed)))
 
     def _fail(self, problem: str) -> None:
         self._problem = self._problem or problem
@@ -268,6 +311,20 @@ def add_chunk(tensors: Sequence[Tensor], rank: int) -> None:
         torch.add(total, own[place], out=own[place])
         for other in others:
             other[place] = own[place]
+
+
+def _send_with_file(peer: socket.socket, message: bytes, file: int, timeout: float) -> None:
+    """Send a file descriptor; those that are not yet received count towards the user's limit of open files."""
+    until = time.monotonic() + timeout
+    while True:
+        try:
+            socket.send_fds(peer, [message], [file])
+        except OSError as error:
+            if error.errno != errno.ETOOMANYREFS or time.monotonic() > until:
+                raise
+            time.sleep(_RETRY)
+        else:
+            return
 
 
 def receive_with_file(peer: socket.socket, size: int) -> tuple[bytes, list[int]]:

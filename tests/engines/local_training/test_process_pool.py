@@ -17,7 +17,7 @@ from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import Trained
 from tests.engines.local_training.test_trainer import planned, training
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="further processes need Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="further processes need Linux")
 START = 120.0  # seconds
 MODELS_AND_SIZES = {"large": [40] * 5, "wide": [8] * 150, "cnn": [20, 3, 0, 9], "mlp": [12, 12, 7]}
 

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from threading import Thread
 
 import pytest
@@ -9,7 +10,7 @@ from torch.distributed import HashStore
 
 from quorate.engines.processes import one_machine
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="shared memory needs Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux")
 
 
 def connected(size: int, monkeypatch, machines: list[str]):
@@ -72,3 +73,26 @@ def test_who_does_not_know_the_token_is_not_taken_for_a_rank(monkeypatch):
     assert second[0].recv(9) == b"x"
     for each in (strangers[0], first[1], second[0]):
         each.close()
+
+
+def test_if_one_rank_has_no_shared_memory_all_use_gloo_and_it_is_said_once(monkeypatch, capsys):
+    allowed = [True, False, True] * 2
+
+    def create_file():
+        if not allowed.pop():
+            raise PermissionError(1, "Operation not permitted")
+        return os.open(os.devnull, os.O_RDONLY)
+
+    monkeypatch.setattr(one_machine, "create_file", create_file)
+    one_machine._report_fallback.cache_clear()
+    assert connected(3, monkeypatch, ["here"] * 3) == [None] * 3
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("all-reduces use gloo")
+    assert "Operation not permitted" in line
+
+
+def test_too_many_processes_use_gloo_and_it_is_said_once(monkeypatch, capsys):
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "17")
+    one_machine._report_fallback.cache_clear()
+    assert [one_machine.connect(rank, 17, HashStore(), 20.0) for rank in (0, 1, 0)] == [None] * 3
+    assert capsys.readouterr().err.count("at most 16 processes, and there are 17") == 1

@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import os
 import socket
+import sys
 import time
 from itertools import combinations
 from threading import Thread
@@ -16,7 +17,7 @@ from quorate.engines.processes.shared_memory import SharedMemory
 from quorate.engines.simulator.collectives import ring_sum
 from tests.tiny import randn
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="shared memory needs Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux")
 
 
 def connected(size: int, timeout: float = 30.0) -> list[SharedMemory]:
@@ -147,4 +148,49 @@ def test_a_sum_that_others_never_start_times_out():
     memories = connected(2, timeout=0.2)
     with pytest.raises(RuntimeError, match="timed out"):
         memories[0].all_reduce(torch.ones(5)).wait()
+    closed(memories)
+
+
+def test_buffers_keep_no_files_open():
+    memories = connected(3)
+    gc.collect()
+    before = len(os.listdir("/proc/self/fd"))
+    tensors = [[memory.zeros(2, torch.float32).add_(1) for _ in range(50)] for memory in memories]
+    on_all(memories, lambda rank, memory: [memory.all_reduce(each).wait() for each in tensors[rank]])
+    assert torch.stack(tensors[0]).eq(3).all()
+    assert len(os.listdir("/proc/self/fd")) <= before + 3  # the selectors of threads that were still starting
+    closed(memories)
+
+
+def test_a_python_without_memfd_create_has_shared_memory(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    memories, tensors = connected(2), [torch.ones(3), torch.ones(3)]
+    on_all(memories, lambda rank, memory: memory.all_reduce(tensors[rank]).wait())
+    assert tensors[0].tolist() == tensors[1].tolist() == [2.0] * 3
+    closed(memories)
+
+
+@pytest.mark.parametrize("fails", ["create_file", "_receive_from", "_add_chunk"])
+def test_the_failure_of_one_rank_ends_the_all_reduces_of_all(fails, monkeypatch):
+    def fail(*_):
+        raise OSError(24, "Too many open files")
+
+    memories = connected(2)
+    tensors = [memory.zeros(2, torch.float32) for memory in memories]
+    if fails == "create_file":
+        monkeypatch.setattr("quorate.engines.processes.shared_memory.create_file", fail)
+        tensors[0] = torch.zeros(2)
+    else:
+        monkeypatch.setattr(memories[0], fails, fail)
+
+    def add_both():
+        first = memories[0].all_reduce(tensors[0])
+        other.append(memories[1].all_reduce(tensors[1]))
+        first.wait()
+
+    other = []
+    with pytest.raises(RuntimeError, match=r"rank 0 can't use shared memory .*Too many open files"):
+        add_both()
+    with pytest.raises(RuntimeError, match="rank 0 has closed the connection"):
+        (other[0] if other else memories[1].all_reduce(tensors[1])).wait()
     closed(memories)
