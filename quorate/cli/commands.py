@@ -14,6 +14,7 @@ import sys
 import threading
 import warnings
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -135,9 +136,12 @@ def _abandon_computation(status: int) -> None:
 
 def _has_no_run(name: str, further: list[str]) -> bool:
     """Return whether a command leaves no run on this machine that could be resumed."""
-    serves_queue = further[:1] == ["serve"] and any(Path(each).is_dir() for each in further[1:2])
-    alone = further[:1] in (["join"], ["attend"], ["relay"], ["predict"])
-    return name in ("federation", "volunteer") and (alone or serves_queue)
+    if name not in ("federation", "volunteer"):
+        return False
+    if further[:1] != ["serve"]:
+        return further[:1] != ["member"]
+    values = [word for before, word in pairwise(further) if not before.startswith("-") or "=" in before]
+    return any(Path(each).is_dir() for each in values if not each.startswith("-"))  # a queue
 
 
 def _interrupt(*_: object) -> None:

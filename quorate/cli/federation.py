@@ -24,7 +24,16 @@ from quorate.cli.federation_identity import (
     write_output,
 )
 from quorate.cli.federation_prediction import predict, relay
-from quorate.cli.federation_queue import MetricsAddress, PageAddress, cancel, check_allowed_hosts, queue, repeat, submit
+from quorate.cli.federation_queue import (
+    MetricsAddress,
+    PageAddress,
+    cancel,
+    check_allowed_hosts,
+    queue,
+    repeat,
+    start,
+    submit,
+)
 from quorate.cli.options import (
     INTERRUPTED,
     AllowHost,
@@ -263,7 +272,7 @@ def _operator(run: Path | None, control: str | None, operator: Path | None) -> t
 
 
 _LASTING: dict[str, Sequence[Callable[..., None]]] = {
-    _QUEUE: (submit, queue, cancel, repeat),
+    _QUEUE: (submit, queue, start, cancel, repeat),
     _ATTEND: (attend, approve, log, report),
 }
 for _panel, _functions in _LASTING.items():

@@ -1,19 +1,23 @@
-"""The commands `quorate federation ...` that manage the trainings of a queue: submit, queue, cancel and repeat."""
+"""The commands `quorate federation ...` that manage the trainings of a queue: submit, queue, start, cancel, repeat."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.table import Table
+from rich.text import Text
 
 from quorate.cli.federation_identity import write_output
-from quorate.cli.options import Json, out_console
+from quorate.cli.options import Json, err_console, out_console
 from quorate.core.errors import RecipeError
-from quorate.core.files import to_json
+from quorate.core.files import to_json, typed
+
+if TYPE_CHECKING:
+    from quorate.sites.queue.entries import Queue
 
 Folder = Annotated[Path, typer.Argument(help="The queue's folder, on the server's machine.", show_default=False)]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The training's name.", show_default=False)]
@@ -65,31 +69,68 @@ def submit(
 
 def queue(
     folder: Folder,
-    wait: Annotated[bool, typer.Option("--wait", help="Until all trainings are over.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until all trainings are over, and say why.")] = False,
     as_json: Json = False,
 ) -> None:
     """Show the trainings of a queue, its clients, and what happened last."""
-    from quorate.sites.queue.entries import OVER, Queue
+    from quorate.sites.queue.entries import Queue
 
     held = Queue.open(folder)
-    while wait and any(each.state not in OVER for each in held.entries()):
-        time.sleep(_LOOK)
-    entries, sites, events = held.entries(), held.sites(), held.events()
+    if wait:
+        _wait(held)
+    entries, sites, events, served = held.entries(), held.sites(), held.events(), held.is_served()
+    if not served:  # the file has what the last server knew
+        sites = [site | {"state": "away", "since": ""} if site["state"] == "connected" else site for site in sites]
     if as_json:
-        print(to_json({"trainings": [each.model_dump() for each in entries], "sites": sites, "events": events}))
+        dumped = [each.model_dump() for each in entries]
+        print(to_json({"trainings": dumped, "sites": sites, "events": events, "served": served}))
         return
+    if not served:
+        out_console.print(Text(_no_server(folder)))
     trainings = Table("training", "state", "priority", "since", "why", box=None)
     for each in entries:
         since = each.ended or each.started or each.submitted
-        trainings.add_row(each.name, each.state, str(each.priority), since[:16].replace("T", " "), each.why)
+        state = "interrupted" if each.state == "running" and not served else each.state
+        trainings.add_row(*map(Text, (each.name, state, str(each.priority), since[:16].replace("T", " "), each.why)))
     clients = Table("client", "state", "trainings", box=None)
     for site in sites:
         decisions = (f"{name}: {each['state']}" for name, each in site["trainings"].items())
-        clients.add_row(site["name"], site["state"], ", ".join(decisions))
+        clients.add_row(*map(Text, (site["name"], site["state"], ", ".join(decisions))))
     out_console.print(trainings, clients, sep="\n\n")
     for line in events[-_EVENTS:]:
         training = f"{line['training']}: " if line["training"] else ""
         out_console.print(f"{line['time'][:19].replace('T', ' ')} {training}{line['text']}", markup=False)
+
+
+def _no_server(folder: Path) -> str:
+    return f"no server runs this queue: `quorate federation serve {typed(folder)} --identity FOLDER` starts one"
+
+
+def _wait(held: Queue) -> None:
+    """Wait until all trainings are over, and print what they wait for whenever that changes."""
+    from quorate.sites.queue.entries import OVER
+
+    said = list[str]()
+    while pending := [each for each in held.refresh() if each.state not in OVER]:
+        if not held.is_served():
+            lines = [_no_server(held.folder)]
+        elif (first := pending[0]).state == "running" and not first.why:
+            lines = [f"`{first.name}` runs", *(f"`{each.name}` waits for its turn" for each in pending[1:])]
+        else:
+            lines = [f"`{each.name}` waits: {each.why}" for each in pending if each.why]
+        for line in lines:
+            if line not in said:
+                err_console.print(Text(line), soft_wrap=True)
+        said = lines
+        time.sleep(_LOOK)
+
+
+def start(folder: Folder, name: Name) -> None:
+    """Let a training begin without the connected sites that have not decided yet."""
+    from quorate.sites.queue.entries import Queue
+
+    entry = Queue.open(folder).start(name)
+    write_output(f"training `{entry.name}` begins when enough sites take part, without those that have not decided")
 
 
 def cancel(folder: Folder, name: Name) -> None:

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
 import grpc
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import SERVICE
 from quorate.network.channels import call_once, is_foreign
-from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.proxy import explained
 
 METHOD = "Attend"
@@ -24,7 +24,10 @@ WAIT = 15.0
 """Seconds after which a server answers, at most."""
 MOST_OFFERED = 200
 """Trainings that clients are told of at a time."""
+LONGEST_NAME = 200
+"""Characters of a training's name."""
 _LARGEST = 1 << 20  # bytes of a report
+_WHY = 2000  # characters of a reason; a longer one is cut
 _MORE = 10.0  # seconds for the way of an answer
 
 Id = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
@@ -45,7 +48,12 @@ class Decision(_Message):
     """
 
     state: Literal["accepted", "refused", "asked", "training", "ended", "failed"]
-    why: str = Field(default="", max_length=2000)
+    why: str = Field(default="", max_length=_WHY)
+
+    @field_validator("why", mode="before")
+    @classmethod
+    def _shorten(cls, why: object) -> object:
+        return why[:_WHY] if isinstance(why, str) else why
 
 
 class Report(_Message):
@@ -75,7 +83,7 @@ class Offer(_Message):
     """
 
     id: Id
-    name: str = Field(max_length=200)
+    name: str = Field(max_length=LONGEST_NAME)
     running: bool = False
     recipe: str = ""
 
@@ -104,8 +112,11 @@ def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         try:
             number, _ = identity.authenticate_client(pem)
-        except QuorateError as error:
+        except AccessDenied as error:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, error.problem)
+            raise
+        except (QuorateError, OSError):  # a client that is rejected would end for good
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "it can't read its list of clients")
             raise
         try:
             report = Report.model_validate_json(data[: _LARGEST + 1])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from os import SEEK_END
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,8 @@ class Followed:
         with self._lock:
             if self._path.exists():
                 with self._path.open("rb") as file:
+                    if file.seek(0, SEEK_END) < self._read:  # it has been emptied, or replaced by a backup
+                        self._read = 0
                     file.seek(self._read)
                     complete = file.read().rpartition(b"\n")
                 self._read += len(complete[0]) + len(complete[1])
@@ -48,7 +51,7 @@ class Events(Followed):
         self._problems: dict[tuple[str, str], dict[str, Any]] = {}
 
     def _keep(self, line: dict[str, Any]) -> None:
-        if line["problem"]:
+        if line.get("problem"):
             what = line["training"], line["text"]
             self._problems.pop(what, None)
             self._problems[what] = line

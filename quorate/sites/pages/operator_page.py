@@ -18,6 +18,7 @@ from quorate.core.jsonl import read_lines
 from quorate.core.version import VERSION
 from quorate.federated.round_log import FILE as ROUNDS
 from quorate.federated.round_log import read_rounds
+from quorate.network import background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
@@ -74,7 +75,11 @@ class _View:
         running = [
             (each, progress(self.queue.run(each.name), each.started)) for each in entries if each.state == "running"
         ]
-        alerts = [*_standing(running, events), *self._alerts(entries, sites, problems)]
+        alerts = [
+            *filter(None, [background.failures()]),
+            *_standing(running, events),
+            *self._alerts(entries, sites, problems),
+        ]
         alerts, name = list(dict.fromkeys(alerts)), self.identity.federation
         return f"({len(alerts)}) {name}" if alerts else name, markup.rendered(
             "operator.html",
@@ -88,14 +93,17 @@ class _View:
             version=VERSION,
             events=events[:_EVENTS],
             problems=problems,
+            undecided=_undecided(entries, sites),
             folder=typed(self.queue.folder),
         )
 
     def act(self, form: Mapping[str, str]) -> str:
-        """Cancel or repeat a training, or change its priority."""
+        """Start, cancel or repeat a training, or change its priority."""
         name, what = required(form, "training"), required(form, "do")
         if what == "cancel":
             return f"The training {self.queue.cancel(name).name} is cancelled."
+        if what == "start":
+            return f"The training {self.queue.start(name).name} does not wait for sites that have not decided."
         if what == "repeat":
             return f"The training {name} is repeated as {self.queue.repeat(name).name}."
         if what == "priority":
@@ -156,6 +164,17 @@ class _View:
         yield from expiry("This server's certificate", x509.expires(self.identity.cert), command)
 
 
+def _undecided(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Return the names of the trainings that wait for the decision of a connected site."""
+    return {
+        entry.name
+        for entry in entries
+        for site in sites
+        if site["state"] == "connected" and not entry.without_undecided
+        if site["trainings"].get(entry.name, {"state": "asked"})["state"] == "asked"
+    }
+
+
 def _standing(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield which trainings stand still, and what they have reported last."""
     for entry, far in running:
@@ -172,10 +191,10 @@ def progress(where: Path, started: str) -> Progress:
     """
     try:
         recipe = parsed_toml(read_text(where / "recipe.toml"))
-    except (FileNotFoundError, QuorateError):
+    except (OSError, ValueError, QuorateError):  # it is missing, or damaged
         since = time.time() - datetime.fromisoformat(started).timestamp()
         return Progress(still=since if since > _STILL else 0.0)
-    purpose, total = recipe.get("federation", {}).get("purpose", ""), int(recipe["program"].get("rounds", 0))
+    purpose, total = recipe.get("federation", {}).get("purpose", ""), int(recipe.get("program", {}).get("rounds", 0))
     ended = [(each["round"], each["clock_seconds"]) for each in read_rounds(where)][-_PACE:]
     done, left, pace = ended[-1][0] if ended else 0, None, 0.0
     if len(ended) > 1:

@@ -56,6 +56,7 @@ class Tally:
         asking: there, a person has to decide.
         refusing: with the reason.
         absent: the others that are not revoked.
+        ended: they have ended the training, and won't take part in it again.
     """
 
     willing: list[int]
@@ -63,6 +64,7 @@ class Tally:
     asking: list[int]
     refusing: dict[int, str]
     absent: list[int]
+    ended: list[int] = field(default_factory=list)
 
     @property
     def able(self) -> int:
@@ -153,16 +155,22 @@ class Board:
         clients = self._registry().clients
         return clients[number].name if number < len(clients) else str(number)
 
-    def tally(self, id: str) -> Tally:
-        """Return what the clients think of a training."""
+    def tally(self, id: str, size: int | None = None) -> Tally:
+        """Return what the clients think of a training.
+
+        Args:
+            size: The number of clients in its recipe; those that were invited later can't take part. None: all.
+        """
         found = Tally([], [], [], {}, [])
-        for number, client in enumerate(self._registry().clients):
+        for number, client in enumerate(self._registry().clients[:size]):
             site = self._sites.get(number, SiteState())
             decision = site.decisions.get(id)
             if client.state == "revoked":
                 continue
             if decision is not None and decision.state in ("refused", "failed"):
                 found.refusing[number] = f"`{client.name}`: {decision.why}"
+            elif decision is not None and decision.state == "ended":
+                found.ended.append(number)
             elif not site.present:
                 found.absent.append(number)
             elif decision is None:

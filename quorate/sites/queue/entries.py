@@ -15,17 +15,21 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import secrets
+import tomllib
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
-from quorate.core.errors import DataError, RecipeError, RunError, suggestion
-from quorate.core.files import parsed_toml, read_text, to_json, write_atomically
+from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
+from quorate.core.files import parsed_toml, read_bounded, read_text, to_json, typed, write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 
@@ -33,6 +37,10 @@ T = TypeVar("T")
 State = Literal["waiting", "running", "finished", "failed", "cancelled"]
 OVER = ("finished", "failed", "cancelled")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
+_LARGEST = 1 << 24  # bytes of a recipe that are read
+_UNREADABLE = "unreadable"  # in place of a digest
+_DAMAGE = (ValueError, LookupError, TypeError, RecursionError)  # what a damaged JSON file raises
+_EVENT = {"time", "training", "text", "problem"}
 
 
 class Entry(BaseModel):
@@ -47,6 +55,8 @@ class Entry(BaseModel):
         digest: SHA-256 of the recipe; another recipe is another training.
         submitted, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         attempts: how often it has begun.
+        salt: random text that makes a repeated training a new one for clients, also if a backup has lost its name.
+        without_undecided: an operator has said that it need not wait for clients that have not decided.
     """
 
     model_config = ConfigDict(extra="ignore")
@@ -61,6 +71,8 @@ class Entry(BaseModel):
     started: str = ""
     ended: str = ""
     attempts: int = 0
+    salt: str = ""
+    without_undecided: bool = False
 
 
 def now() -> str:
@@ -77,6 +89,8 @@ class Queue:
 
     def __init__(self, folder: Path) -> None:
         self.folder, self._file = folder, folder / "queue.json"
+        self.digests = dict[str, str]()
+        """The SHA-256 of each recipe's file at the last `refresh`."""
 
     @classmethod
     def open(cls, folder: Path) -> Queue:
@@ -103,25 +117,54 @@ class Queue:
         )
         return open_ones + sorted((each for each in found if each.state in OVER), key=lambda each: each.ended)[::-1]
 
+    def has_begun(self, name: str) -> bool:
+        """Return whether a training has a run, which keeps the recipe with which it has begun."""
+        return (self.run(name) / "run.json").exists()
+
+    def command(self, verb: str, name: str) -> str:
+        """Return the command that does something with a training, as it is typed."""
+        return f"quorate federation {verb} {typed(self.folder)} {typed(name)}"
+
     def refresh(self) -> list[Entry]:
         """Add recipes that are new in the folder, take note of changed ones, and return all trainings."""
-        recipes = {path.name: path for path in sorted(self.folder.glob("*.toml"))}
-        digests = {name: hashlib.sha256(path.read_bytes()).hexdigest() for name, path in recipes.items()}
 
         def changed(found: list[Entry]) -> list[Entry]:
             known = {each.recipe for each in found}
+            self.digests = self._read_digests(known)  # under the lock, or a recipe just submitted would seem deleted
             for each in found:
-                if each.state == "waiting" and each.digest != digests.get(each.recipe, ""):
-                    each.digest, each.why = digests.get(each.recipe, ""), ""
-                    if not each.digest:
-                        each.state, each.why, each.ended = "cancelled", f"`{each.recipe}` has been deleted", now()
-            new = (name for name in recipes if name not in known)
-            return found + [
-                Entry(name=recipes[name].stem, recipe=name, digest=digests[name], submitted=now()) for name in new
-            ]
+                self._follow(each, self.digests.get(each.recipe, ""))
+            for file, digest in self.digests.items():
+                if file not in known:
+                    name = _unused_name(file.removesuffix(".toml"), {each.name for each in found})
+                    found.append(Entry(name=name, recipe=file, digest=digest, submitted=now()))
+            return found
 
         self.change(changed)
         return self.entries()
+
+    def _read_digests(self, known: Collection[str]) -> dict[str, str]:
+        """Return the SHA-256 of the recipes by file name. Hidden files, as editors and copy tools make, are none."""
+        digests = {}
+        for path in sorted(self.folder.iterdir()):  # unlike `glob`, this fails if the folder can't be read
+            file = _valid_text(path.name)
+            if file.endswith(".toml") and (file in known or not file.startswith(".")):
+                try:
+                    digests[file] = hashlib.sha256(_read_bytes(path)).hexdigest()
+                except DataError:
+                    digests[file] = _UNREADABLE
+        return digests
+
+    def _follow(self, entry: Entry, digest: str) -> None:
+        """Let a training that has not begun follow a change of its file; "" stands for a deleted one."""
+        if digest == entry.digest:
+            return
+        if not digest:
+            if entry.state == "waiting":
+                entry.state, entry.why, entry.ended = "cancelled", f"`{entry.recipe}` has been deleted", now()
+                entry.digest = ""
+        elif (entry.state == "waiting" and not self.has_begun(entry.name)) or _can_be_corrected(entry):
+            entry.state, entry.digest, entry.why, entry.ended = "waiting", digest, "", ""
+            entry.without_undecided = False
 
     def change(self, change: Callable[[list[Entry]], list[Entry]]) -> None:
         """Replace the trainings by what a function makes of them; others wait meanwhile."""
@@ -137,8 +180,22 @@ class Queue:
         """Change what is known about one training."""
         self.change(lambda found: [each.model_copy(update=facts) if each.name == name else each for each in found])
 
+    def advance(self, entry: Entry, **facts: str | int) -> bool:
+        """Change a training, and return True, unless it has ended or got another recipe since `entry` was read."""
+        facts, done = {key: _valid_text(each) if isinstance(each, str) else each for key, each in facts.items()}, False
+
+        def changed(found: list[Entry]) -> list[Entry]:
+            nonlocal done
+            for place, each in enumerate(found):
+                if (each.name, each.digest) == (entry.name, entry.digest) and each.state not in OVER:
+                    found[place], done = each.model_copy(update=facts), True
+            return found
+
+        self.change(changed)
+        return done
+
     def submit(self, recipe: Path, name: str = "", priority: int = 0) -> Entry:
-        """Add a training, or another recipe or priority for one that waits.
+        """Add a training, or another recipe or priority for one that waits or whose recipe was wrong.
 
         Args:
             name: "": the recipe's.
@@ -149,11 +206,16 @@ class Queue:
         name = name or recipe.stem
         if _NAME.fullmatch(name) is None:
             raise RecipeError(f"`{name}` can't be the name of a training", "letters, digits, `-`, `_` and dots")
-        parsed_toml(text := read_text(recipe))
-        same = [each for each in self.entries() if each.name == name]
-        if same and same[0].state != "waiting":
-            raise RecipeError(f"there is a training `{name}` already: it is {same[0].state}", "--name NAME")
-        write_atomically(self.folder / f"{name}.toml", text.encode())
+        text, path = read_recipe(recipe)[0], self.folder / f"{name}.toml"
+        same = next((each for each in self.entries() if each.name == name), None)
+        if same is not None:
+            if same.recipe != path.name or not (same.state == "waiting" or _can_be_corrected(same)):
+                raise RecipeError(f"there is a training `{name}` already: it is {same.state}", "--name NAME")
+            if self.has_begun(name) and hashlib.sha256(text.encode()).hexdigest() != same.digest:
+                raise RecipeError(f"the training `{name}` has begun with another recipe, and keeps it", "--name NAME")
+        write_atomically(path, text.encode())
+        if same is not None and same.state == "failed":
+            self.update(name, digest="")  # so that it is checked again: the mistake may have been in another file
         self.refresh()
         self.update(name, priority=priority)
         return self.find(name)
@@ -163,11 +225,24 @@ class Queue:
         entry = self.find(name)
         if not (self.folder / entry.recipe).exists():
             raise RecipeError(f"the recipe of `{name}` has been deleted", f"put `{entry.recipe}` back into the queue")
-        names = {each.name for each in self.entries()}
-        new = next(f"{entry.name}-{number}" for number in range(2, 10**6) if f"{entry.name}-{number}" not in names)
-        again = Entry(name=new, recipe=entry.recipe, priority=entry.priority, digest=entry.digest, submitted=now())
-        self.change(lambda found: [*found, again])
+        salt = secrets.token_hex(8)
+        again = Entry(name="", recipe=entry.recipe, priority=entry.priority, digest=entry.digest, salt=salt)
+
+        def added(found: list[Entry]) -> list[Entry]:
+            runs = {each.name for each in (self.folder / "runs").glob("*")}  # an older queue.json may not know all
+            again.name, again.submitted = _unused_name(entry.name, runs | {each.name for each in found}), now()
+            return [*found, again]
+
+        self.change(added)
         return again
+
+    def start(self, name: str) -> Entry:
+        """Let a training begin as soon as enough clients take part, without those that have not decided."""
+        entry = self.find(name)
+        if entry.state != "waiting":
+            raise RecipeError(f"only a training that waits can be started, and `{name}` is {entry.state}")
+        self.update(name, without_undecided=True)
+        return self.find(name)
 
     def cancel(self, name: str) -> Entry:
         """End a training that waits or runs; the server stops a running one within a second."""
@@ -203,16 +278,28 @@ class Queue:
 
     def events(self) -> Sequence[dict[str, Any]]:
         """Return what happened, the oldest first."""
-        return read_lines(self.folder / "events.jsonl")
+        return [each for each in read_lines(self.folder / "events.jsonl") if each.keys() >= _EVENT]
 
     def save_sites(self, sites: Sequence[Mapping[str, Any]]) -> None:
         """Store the state of all clients."""
         write_atomically(self.folder / "sites.json", to_json({"time": now(), "sites": sites}, indent=1).encode())
 
-    def sites(self) -> list[dict[str, Any]]:
-        """Return the state of all clients, as the server has stored it last."""
+    def sites(self, *, warn: bool = True) -> list[dict[str, Any]]:
+        """Return the state of all clients, as the server has stored it last; [] if that is missing or damaged.
+
+        Args:
+            warn: Warn of damage. A server writes the file again.
+        """
         path = self.folder / "sites.json"
-        return list(json.loads(path.read_text())["sites"]) if path.exists() else []
+        try:
+            sites = json.loads(path.read_bytes())["sites"]
+            return [dict(each, name=each["name"], state=each["state"]) for each in sites]
+        except FileNotFoundError:
+            return []
+        except (OSError, *_DAMAGE):
+            if warn:
+                warnings.warn(QuorateWarning(f"`{path}` is damaged: the queue's server writes it anew"), stacklevel=2)
+            return []
 
     @contextmanager
     def serving(self) -> Iterator[None]:
@@ -222,11 +309,21 @@ class Queue:
             RunError: if another one serves it.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
+        with ExitStack() as held:
+            try:
+                with self._locked():  # `is_served` takes the server's lock for a moment
+                    held.enter_context(locks.locked(self.folder / "serving", wait=False))
+            except BlockingIOError as error:
+                raise RunError(f"another process serves `{self.folder}`", "end that process first") from error
+            yield
+
+    def is_served(self) -> bool:
+        """Return whether a server holds the queue now."""
         try:
-            with locks.locked(self.folder / "serving", wait=False):
-                yield
-        except BlockingIOError as error:
-            raise RunError(f"another process serves `{self.folder}`", "end that process first") from error
+            with self._locked(shared=True), locks.locked(self.folder / "serving", shared=True, wait=False):
+                return False
+        except BlockingIOError:
+            return True
 
     @contextmanager
     def _locked(self, shared: bool = False) -> Iterator[None]:
@@ -237,6 +334,44 @@ class Queue:
         if not self._file.exists():
             return []
         try:
-            return [Entry.model_validate(each) for each in json.loads(self._file.read_text())["trainings"]]
-        except (ValueError, KeyError, ValidationError) as error:
-            raise DataError(f"`{self._file}` is damaged: {str(error)[:200]}", "restore it from a backup") from error
+            return [Entry.model_validate(each) for each in json.loads(self._file.read_bytes())["trainings"]]
+        except _DAMAGE as error:
+            cause = str(error).partition("\n")[0][:200]
+            raise DataError(
+                f"`{self._file}` is damaged: {cause}",
+                "restore it from a backup, or delete it: then each recipe in the folder is queued again, also a"
+                " cancelled one, and continues its run if it has one",
+            ) from error
+
+
+def _can_be_corrected(entry: Entry) -> bool:
+    """Return whether a training has ended before its first attempt, because of a wrong or deleted recipe."""
+    return not entry.attempts and (entry.state == "failed" or (entry.state == "cancelled" and not entry.digest))
+
+
+def _unused_name(name: str, names: Collection[str]) -> str:
+    """Return the first of NAME, NAME-2, NAME-3, ... that is not among the names."""
+    return next(each for each in chain([name], (f"{name}-{number}" for number in count(2))) if each not in names)
+
+
+def _valid_text(text: str) -> str:
+    """Replace the lone surrogates by which Python represents bytes that are not UTF-8."""
+    return text.encode(errors="replace").decode()
+
+
+def _read_bytes(path: Path) -> bytes:
+    return read_bounded(path, _LARGEST, "recipe", links=True)
+
+
+def read_recipe(path: Path) -> tuple[str, dict[str, Any]]:
+    """Return the text and the tables of a recipe's file.
+
+    Raises:
+        QuorateError: if it is not a regular file with TOML.
+    """
+    _read_bytes(path)  # which refuses a pipe, on which the server would block
+    text = read_text(path)
+    try:
+        return text, parsed_toml(text)
+    except tomllib.TOMLDecodeError as error:
+        raise RecipeError(f"`{path}` is not valid TOML: {error}") from error

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core import registry
-from quorate.core.files import parsed_toml, read_text
+from quorate.core.errors import RecipeError
+from quorate.core.files import parsed_toml
 from quorate.runs.federation.common_task import counting, is_settled
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.queue.entries import read_recipe
 
 _USUAL, _HOLDING = "key_holders", ("key_holders", "homomorphic")
 """The protocol that `secure_aggregation = true` means, and those in which some clients hold keys for all."""
@@ -29,13 +31,15 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
     Raises:
         QuorateError: if clients could not train by it.
     """
-    whole = parsed_toml(read_text(path))
-    program = dict(whole.get("program", {}))
+    whole = read_recipe(path)[1]
+    if not isinstance(whole.get("program"), dict):
+        raise RecipeError(f"`{path}` has no table [program]", 'write [program], and below it name = "federated"')
+    program = dict(whole["program"])
     whole["workers"] = max(1, clients)
     folder = path.parent.resolve()
     if "cohort" in registry.settings(registry.find("program", program.get("name"), folder)):
-        program["cohort"] = min(program.get("cohort", clients), clients)
-    whole |= {"program": program} if program else {}
+        program["cohort"] = min(registry.typed("`cohort`", int, program.get("cohort", clients)), clients)
+    whole |= {"program": program}
     recipe = recipes.resolve(whole, name, folder)
     require_federated(recipe)
     if (held := _with_holders(recipe, least(path, recipe))) is not None:
@@ -61,9 +65,13 @@ def _with_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
 
 def least(path: Path, recipe: Recipe) -> int:
     """Return how many clients a training needs: the cohort that its file says, or else what a round needs."""
-    own, program, privacy = parsed_toml(read_text(path)).get("program", {}), recipe.program.keywords, recipe.privacy
-    needed = max(int(program.get("quorum", 1)), privacy.min_clients if privacy.secure_aggregation else 1)
-    return max(needed, int(own.get("cohort", 0)))
+    return max(least_for_round(recipe), int(read_recipe(path)[1].get("program", {}).get("cohort", 0)))
+
+
+def least_for_round(recipe: Recipe) -> int:
+    """Return how many clients a round needs."""
+    privacy = recipe.privacy
+    return max(int(recipe.program.keywords.get("quorum", 1)), privacy.min_clients if privacy.secure_aggregation else 1)
 
 
 def with_cohort(recipe: Recipe, cohort: int) -> Recipe:

@@ -1,53 +1,70 @@
-"""The server of a queue: it begins a training as soon as enough clients are there that take part in it."""
+"""The server of a queue: it begins a training when enough clients take part, and the connected ones have decided.
+
+No training ends the server, and no file that is damaged or can't be written while it runs: the server logs the problem,
+reports it at `/health`, and tries again.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import errno
+import sqlite3
+import threading
+import time
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.listener import shared_port
 from quorate.federated import NoClientsLeft
+from quorate.network import background
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports, listening_log
 from quorate.runs.federation.server import operated_server
-from quorate.runs.recipe.recipe import Recipe
 from quorate.sites import protocol as attendance
-from quorate.sites.protocol import Offer
+from quorate.sites.queue import reasons
 from quorate.sites.queue.board import Board, Tally
-from quorate.sites.queue.entries import Entry, Queue, now
-from quorate.sites.queue.recipes import id_of, least, resolved, with_cohort
+from quorate.sites.queue.entries import OVER, Queue, State, now
+from quorate.sites.queue.offers import Offers, OpenTraining
+from quorate.sites.queue.recipes import with_cohort
 
 _LOOK = 0.5  # seconds between two looks at the queue
-_GATHERING = 5.0  # seconds for which a training waits for clients that have not decided, once enough take part
-_ATTEMPTS = 3  # of a training that ends without a further round
-_SHOWN = 3  # clients in a line
+_GATHERING = 5.0  # seconds for which a training that need not wait for all decisions still waits for automatic ones
+_RETURNING = 40.0  # seconds after the start in which clients that were connected before are expected back
+_GRACE = 3.0  # seconds for which a running training may lack clients before it is interrupted
+_RESTART = 8.0  # seconds after such an interruption, in which the other clients end their processes
+_DISK_PAUSE = 30.0  # seconds for which no training begins after the disk was full
+_ATTEMPTS = 3  # of a training that ends with an error
+_UNWRITTEN = 1000  # events that are kept while they can't be written
+_DISK = "disk"
 
 
-@dataclass
-class _Open:
-    """A training that waits or runs.
+class _Outcome(NamedTuple):
+    """How an attempt at a training has ended.
 
     Args:
-        offer: what clients are told of it.
-        needed: how many clients have to take part.
-        enough_since: when enough clients took part; None: they don't.
+        text: The line for the log.
     """
 
-    entry: Entry
-    recipe: Recipe
-    offer: Offer
-    needed: int
-    enough_since: float | None = None
+    state: State
+    why: str
+    text: str
+
+
+def _failed(why: str) -> _Outcome:
+    return _Outcome("failed", why, Problem(f"failed: {why}"))
+
+
+def _interrupted(why: str) -> _Outcome:
+    return _Outcome("waiting", why, Problem(f"interrupted: {why}"))
 
 
 @dataclass
@@ -67,169 +84,264 @@ class QueueServer:
 
     def __post_init__(self) -> None:
         self.board = Board(lambda: self.identity.registry, self._note)
-        self._open = dict[str, _Open]()  # by name
-        self._running = ""
-
-    def _note(self, text: str, training: str = "") -> None:
-        self.queue.note(text, training)
-        self.log(type(text)(f"{training}: {text}") if training else text)
+        self._offers = Offers(self.queue, self.board, self._note)
+        self._unwritten = deque[tuple[str, str]](maxlen=_UNWRITTEN)
+        self._writing = threading.Lock()  # the thread of a training's program logs, too
+        self._expected, self._started, self._paused_until = set[str](), 0.0, 0.0
 
     async def serve(self) -> None:
-        """Serve until cancelled."""
+        """Serve until cancelled.
+
+        Raises:
+            QuorateError: if the queue can't be read at the start, or the server can't listen.
+        """
         address = self.ports.of(self.identity)[0]
         always = attendance.handler(self.identity, self.board.answer)
         with self.queue.serving():
+            self._recover()
+            self._refresh()  # before clients connect: they end a training that is not offered
             async with shared_port(always, self.identity, FederationSettings(), address) as port:
-                listening_log(self.identity, address, self.log)(port)
-                watching = asyncio.create_task(self._watch())
+                listening_log(self.identity, address, self._print)(port)
+                self._started = time.monotonic()
+                watching = background.start_task(self._watch(), "queue watcher", self._note)
                 try:
                     while True:
-                        await self._run(await self._next())
+                        await self._run(*await self._next())
                 finally:
                     watching.cancel()
                     self.board.end()
 
+    def _recover(self) -> None:
+        """Take over from the server before: its clients are expected, and what had not begun reads its recipe anew."""
+        self._expected = {each["name"] for each in self.queue.sites() if each["state"] == "connected"}
+        for entry in self.queue.entries():
+            if entry.state == "running" and not self.queue.has_begun(entry.name):
+                self.queue.advance(entry, state="waiting")
+
+    # The log
+
+    def _note(self, text: str, training: str = "") -> None:
+        """Log an event, and add it to the queue's events as soon as that is possible."""
+        self._print(type(text)(f"{training}: {text}") if training else text)
+        self._unwritten.append((text, training))
+        self._write_events()
+
+    def _print(self, text: str) -> None:
+        with suppress(OSError):  # the log may be on the full disk
+            self.log(text)
+
+    def _write_events(self) -> None:
+        with self._writing, background.surviving("writing events", self._print):
+            while self._unwritten:
+                self.queue.note(*self._unwritten[0])
+                self._unwritten.popleft()
+
+    # The queue's files
+
     async def _watch(self) -> None:
         """Follow changes of the queue, and store the state of the clients."""
-        last: list[dict[str, Any]] = []
         while True:
-            self._refresh()
-            self.board.note_departures(self._running)
-            if (sites := self.board.sites()) != last:
-                self.queue.save_sites(last := sites)
+            with background.surviving("reading the queue", self._note):
+                self._refresh()
+            with background.surviving("storing the state of the sites", self._note):
+                self.board.note_departures(self._offers.running)
+                if (sites := self.board.sites()) != self.queue.sites(warn=False):
+                    self.queue.save_sites(sites)
+            self._write_events()
             await asyncio.sleep(_LOOK)
 
     def _refresh(self) -> None:
-        """Offer the trainings that wait or run."""
-        found = dict[str, _Open]()
-        for entry in self.queue.refresh():
-            if entry.state not in ("waiting", "running") or len(found) == attendance.MOST_OFFERED:
-                continue
-            try:
-                found[entry.name] = self._opened(entry)
-            except (QuorateError, OSError) as error:
-                problem = error.problem if isinstance(error, QuorateError) else f"`{error.filename}`: {error.strerror}"
-                self._note(Problem(f"its recipe can't be used: {problem}"), entry.name)
-                self.queue.update(entry.name, state="failed", why=problem, ended=now())
-        self._open = found
-        self.board.offer({each.offer.id: each.offer for each in found.values()})
+        self._offers.refresh(len(self.identity.registry.clients))
 
-    def _opened(self, entry: Entry) -> _Open:
-        clients = len(self.identity.registry.clients)
-        known = self._open.get(entry.name)
-        running = entry.name == self._running
-        if known is not None and (running or (known.entry.digest, known.recipe.workers) == (entry.digest, clients)):
-            return replace(known, entry=entry, offer=known.offer.model_copy(update={"running": running}))
-        stored = self.queue.run(entry.name)
-        recipe = (
-            run_folder.recipe_of(stored)
-            if (stored / "run.json").exists()
-            else resolved(self.queue.folder / entry.recipe, entry.name, clients)
-        )
-        id = id_of(entry.name, entry.digest, recipe.workers)
-        offer = Offer(id=id, name=entry.name, running=running, recipe=recipe.to_toml())
-        return _Open(entry, recipe, offer, least(self.queue.folder / entry.recipe, recipe))
+    def _explain(self, training: OpenTraining, why: str) -> bool:
+        """Store what a training waits for, and return whether that is new."""
+        if why == training.entry.why:
+            return False
+        self.queue.advance(training.entry, why=why)
+        training.entry.why = why
+        return True
 
-    async def _next(self) -> _Open:
-        """Wait until a training can begin, and return it."""
+    def _store(self, training: OpenTraining, outcome: _Outcome) -> None:
+        """Store and log how a training has ended."""
+        facts = {"state": outcome.state, "why": outcome.why, "ended" if outcome.state in OVER else "submitted": now()}
+        if outcome.state == "finished":  # also if it was cancelled in the last moment
+            self.queue.update(training.entry.name, **facts)
+        else:
+            self.queue.advance(training.entry, **facts)
+        training.entry.state = outcome.state
+        self._note(outcome.text, training.entry.name)
+
+    # Before a training
+
+    async def _next(self) -> tuple[OpenTraining, list[int]]:
+        """Wait until a training can begin, mark it as running, and return it with the clients that take part."""
         while True:
-            for training in self._open.values():
-                if self._can_begin(training):
-                    return training
             self.board.changed.clear()
+            if time.monotonic() >= self._paused_until:
+                background.clear(_DISK)
+                with background.surviving("choosing the next training", self._note):
+                    for training in list(self._offers.open.values()):
+                        tally = self._tally(training)
+                        if self._can_begin(training, tally) and self._begin(training, tally):
+                            return training, tally.willing
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LOOK):
                     await self.board.changed.wait()
 
-    def _can_begin(self, training: _Open) -> bool:
-        """Return whether enough clients take part, and the others have had time to decide; else note why not."""
-        tally, moment = self.board.tally(training.offer.id), asyncio.get_running_loop().time()
+    def _tally(self, training: OpenTraining) -> Tally:
+        """Return what the clients think of a training; those that are about to connect again have not decided."""
+        tally, names = self.board.tally(training.offer.id, training.recipe.workers), self._names()
+        if time.monotonic() - self._started >= _RETURNING:
+            return tally
+        back = [each for each in tally.absent if names[each] in self._expected]
+        return replace(
+            tally, undecided=tally.undecided + back, absent=[each for each in tally.absent if each not in back]
+        )
+
+    def _names(self) -> list[str]:
+        return [each.name for each in self.identity.registry.clients]
+
+    def _too_few(self, training: OpenTraining, tally: Tally) -> str:
+        return reasons.too_few(tally, training.needed, self._names(), self.queue.command("repeat", training.entry.name))
+
+    def _is_finished(self, training: OpenTraining) -> bool:
+        """Return whether a training's run has its result, so that the server only has to inform the clients."""
+        with suppress(QuorateError):  # it has not begun, or its start will say what is damaged
+            return run_folder.is_over(self.queue.run(training.entry.name))
+        return False
+
+    def _can_begin(self, training: OpenTraining, tally: Tally) -> bool:
+        """Return whether a training can begin now. If not, store why; it fails if its clients have ended it."""
+        entry, moment = training.entry, time.monotonic()
+        if entry.state in OVER or moment < training.not_before:
+            return False
+        if self._is_finished(training):
+            return len(tally.willing) + len(tally.ended) >= training.needed or moment - self._started >= _RETURNING
         if len(tally.willing) < training.needed:
             training.enough_since = None
-            why = _missing(tally, training.needed, self.identity)
-            if why != training.entry.why:
-                training.entry.why = why
-                self.queue.update(training.entry.name, why=why)
+            if tally.ended and tally.able < training.needed:
+                self._store(training, _failed(self._too_few(training, tally)))
+            else:
+                self._explain(training, self._too_few(training, tally))
             return False
         training.enough_since = training.enough_since or moment
-        return not tally.undecided or moment - training.enough_since > _GATHERING
+        if entry.without_undecided or self.queue.has_begun(entry.name):
+            return not tally.undecided or moment - training.enough_since > _GATHERING
+        if not tally.asking and not tally.undecided:
+            return True
+        why = reasons.undecided(tally, self._names(), self.queue.command("start", entry.name))
+        self._explain(training, why)
+        if why != training.logged and (tally.asking or moment - training.enough_since > _GATHERING):
+            training.logged = why
+            self._note(f"waits: {why}", entry.name)
+        return False
 
-    async def _run(self, training: _Open) -> None:
-        """Run a training to its end, or until it is cancelled or interrupted."""
-        entry, where = training.entry, self.queue.run(training.entry.name)
-        recipe = training.recipe
-        if not (where / "run.json").exists():
-            willing = len(self.board.tally(training.offer.id).willing)
-            recipe = with_cohort(recipe, min(int(recipe.program.keywords.get("cohort", willing)), willing))
-        self._running = entry.name
+    def _begin(self, training: OpenTraining, tally: Tally) -> bool:
+        """Mark a training as running; False if it was cancelled or changed since the last look."""
+        entry, names = training.entry, self._names()
+        without = "" if self._is_finished(training) else reasons.left_out(tally, names)
         attempts = entry.attempts + 1
-        self.queue.update(entry.name, state="running", why="", attempts=attempts, started=entry.started or now())
-        self._refresh()
+        if not self.queue.advance(entry, state="running", why="", attempts=attempts, started=entry.started or now()):
+            return False
+        training.entry = entry.model_copy(update={"state": "running", "why": "", "attempts": attempts})
+        self._offers.running = entry.name
+        self._offers.publish()
         self._note("begins" if attempts == 1 else "goes on", entry.name)
-        serving = asyncio.create_task(
-            operated_server(recipe, self.identity, where, self.data, self.ports, log=self._logger(entry.name))
-        )
-        stopping = asyncio.create_task(self._until_stopped(training))
+        if without:
+            self._note(f"without some clients: {without}", entry.name)
+        return True
+
+    # During a training
+
+    async def _run(self, training: OpenTraining, members: list[int]) -> None:
+        """Run a training until it ends, is cancelled, or lacks clients, and store the outcome."""
+        cohort = min(int(training.recipe.program.keywords.get("cohort", len(members))), len(members))
+        serving = asyncio.create_task(self._train(training, cohort))
+        stopping = asyncio.create_task(self._until_stopped(training, members, cohort))
         try:
             await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
-            if serving.done():
-                self._ended(entry.name, serving, attempts)
-            elif why := stopping.result():
-                self.queue.update(entry.name, state="failed", why=why, ended=now())
-                self._note(Problem(f"failed: {why}"), entry.name)
-            else:
-                self._note("cancelled", entry.name)
-            self.board.over[training.offer.id] = self.queue.find(entry.name).why
+            outcome = (serving if serving.done() else stopping).result()
         finally:
             for task in (serving, stopping):
                 task.cancel()
             await asyncio.gather(serving, stopping, return_exceptions=True)
-            self._running = ""
+        while self._offers.running:
+            with background.surviving("storing the end of a training", self._note):
+                self._store(training, outcome)
+                self._offers.running = ""
+            if self._offers.running:
+                await asyncio.sleep(_LOOK)
+        with background.surviving("reading the queue", self._note):
             self._refresh()
+        self._offers.publish()
 
-    def _ended(self, name: str, serving: asyncio.Task[dict[str, Any]], attempts: int) -> None:
-        """Store how a training has ended."""
+    async def _train(self, training: OpenTraining, cohort: int) -> _Outcome:
+        """Be the server of a training's run, and return how that has ended."""
+        name, recipe = training.entry.name, training.recipe
+        where = self.queue.run(name)
         try:
-            result = serving.result()
+            if self.queue.has_begun(name):
+                recipe = run_folder.recipe_of(where)
+            elif "cohort" in recipe.program.keywords:
+                recipe = with_cohort(recipe, cohort)
+            result = await operated_server(
+                recipe, self.identity, where, self.data, self.ports, log=lambda text: self._note(text, name)
+            )
         except Stopped as error:
-            self.queue.update(name, state="cancelled", why=error.problem, ended=now())
-            self._note(Problem(error.problem), name)
+            return _Outcome("cancelled", error.problem, Problem(error.problem))
         except NoClientsLeft as error:
-            self.queue.update(name, state="waiting", why=error.problem, submitted=now())
-            self._note(Problem(f"interrupted: {error.problem}"), name)
-        except QuorateError as error:
-            again = isinstance(error, RunError) and attempts < _ATTEMPTS
-            state = {"state": "waiting"} if again else {"state": "failed", "ended": now()}
-            self.queue.update(name, why=error.problem, **state)
-            self._note(Problem(f"{'begins again' if again else 'failed'}: {error.problem}"), name)
-        else:
-            self.queue.update(name, state="finished", why="", ended=now())
-            accuracy = result.get("accuracy")
-            self._note("finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"), name)
+            return _interrupted(error.problem)
+        except (Exception, SystemExit) as error:  # a recipe can name code
+            return self._judge(training, error)
+        accuracy = result.get("accuracy")
+        return _Outcome("finished", "", "finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"))
 
-    def _logger(self, name: str) -> Callable[[str], None]:
-        return lambda text: self._note(text, name)
+    def _judge(self, training: OpenTraining, error: BaseException) -> _Outcome:
+        """Return whether a training begins again after an error."""
+        why = error.problem if isinstance(error, QuorateError) else background.describe(error)
+        if _is_disk_full(error):
+            self._paused_until = time.monotonic() + _DISK_PAUSE
+            background.report(_DISK, f"the disk is full; the queue tries again in {_DISK_PAUSE:g} seconds", self._note)
+            return _interrupted(why)
+        training.failures += 1
+        if isinstance(error, RunError | OSError | sqlite3.OperationalError) and training.failures < _ATTEMPTS:
+            return _Outcome("waiting", why, Problem(f"begins again: {why}"))
+        return _failed(why)
 
-    async def _until_stopped(self, training: _Open) -> str:
-        """Wait until a training is cancelled, or too few clients are left; return why, "" if it is cancelled."""
-        while self._open.get(training.entry.name) is not None:
-            tally = self.board.tally(training.offer.id)
-            if tally.refusing and tally.able < training.needed:
-                return _missing(tally, training.needed, self.identity)
+    async def _until_stopped(self, training: OpenTraining, members: list[int], cohort: int) -> _Outcome:
+        """Wait until a training is cancelled, or can't go on with the clients that are left.
+
+        Args:
+            members: The clients that took part at the start.
+            cohort: The number of clients that have to agree on their columns.
+        """
+        name, complete = training.entry.name, time.monotonic()
+        while name in self._offers.open:
+            with background.surviving("following the sites of a training", self._note):
+                tally = self._tally(training)
+                present = len(tally.willing) + len(set(tally.undecided).intersection(members))
+                has_lost, is_short = bool(tally.refusing or tally.ended), present < training.needed
+                # Before the run begins, its server waits for the whole cohort without a time limit.
+                is_stuck = (has_lost and is_short) or (present < cohort and not self.queue.has_begun(name))
+                if not is_stuck or self._is_finished(training):
+                    complete = time.monotonic()
+                    self._explain(training, self._too_few(training, tally) if is_short and not is_stuck else "")
+                elif time.monotonic() - complete >= _GRACE:  # in which the other clients give their reasons
+                    if has_lost and tally.able < training.needed:
+                        return _failed(self._too_few(training, tally))
+                    training.not_before = time.monotonic() + _RESTART
+                    return _interrupted(self._too_few(training, tally))
             await asyncio.sleep(_LOOK)
-        return ""
+        return _Outcome("cancelled", "", "cancelled")
 
 
-def _missing(tally: Tally, needed: int, identity: ServerIdentity) -> str:
-    """Return for whom a training waits, and why."""
-    clients = identity.registry.clients
-    parts = [f"{len(tally.willing)} of at least {needed} clients take part"]
-    for what, numbers in (("away", tally.absent), ("a person has to decide at", tally.asking)):
-        if numbers:
-            more = f" and {len(numbers) - _SHOWN} others" if len(numbers) > _SHOWN else ""
-            parts.append(f"{what}: {', '.join(f'`{clients[each].name}`' for each in numbers[:_SHOWN])}{more}")
-    parts += [f"refused by {why}" for why in list(tally.refusing.values())[:_SHOWN]]
-    return "; ".join(parts)[:2000]
+def _is_disk_full(error: BaseException | None) -> bool:
+    """Return whether an error, or its cause, is a lack of space."""
+    if error is None:
+        return False
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return True
+    return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL or _is_disk_full(error.__cause__)
 
 
 def serve(

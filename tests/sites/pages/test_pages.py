@@ -17,6 +17,7 @@ from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.sites.pages import operator_page, site_page
 from quorate.sites.queue.entries import Queue
 from quorate.sites.site.site import Site, Training, now
+from tests.network.conftest import healthy  # noqa: F401
 
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)> `<b>`" + "W" * 3000
 TAGS = {"script", "img", "b", "style", "iframe"}
@@ -124,6 +125,17 @@ def test_the_operator_sees_what_runs_waits_and_has_ended(queue, identities):
     for form in ({}, {"do": "delete", "training": "two"}, {"do": "priority", "training": "two", "priority": "high"}):
         with pytest.raises(QuorateError):
             page.act(form)
+
+
+def test_the_operator_can_stop_waiting_for_a_person(queue, identities):
+    add(queue, "one", "two")
+    decisions = {"one": {"state": "accepted", "why": ""}, "two": {"state": "asked", "why": ""}}
+    queue.save_sites([client(trainings=decisions)])
+    page = operator_page.page(queue, ServerIdentity.load(identities))
+    assert read(page.show()).text.count("Don't wait for decisions") == 1
+    page.act({"do": "start", "training": "two"})
+    assert [each.without_undecided for each in queue.entries()] == [False, True]
+    assert "Don't wait" not in read(page.show()).text
 
 
 def test_hostile_texts_are_texts_to_the_operator(queue, identities):

@@ -86,3 +86,51 @@ def test_a_torn_line_hides_no_later_event(queue):
         queue.note(text)
     with pytest.warns(QuorateWarning, match="events.jsonl"):
         assert [each["text"] for each in queue.events()][-4:] == ["before", "one", "two", "three"]
+
+
+@pytest.mark.parametrize("damage", [b"", b'{"sites": [{"na', bytes(8), b"\xff", b"[]", b'{"sites": [1]}'])
+def test_a_damaged_file_is_named_and_only_that_of_the_trainings_is_needed(queue, damage):
+    for name in ("sites.json", "queue.json"):
+        (queue.folder / name).write_bytes(damage)
+    with pytest.warns(QuorateWarning, match=r"sites\.json` is damaged"):
+        assert queue.sites() == []
+    with pytest.raises(QuorateError, match=r"queue\.json` is damaged.*\nhint: restore it"):
+        queue.refresh()
+
+
+def test_a_recipe_that_comes_back_waits_again_unless_an_operator_has_cancelled_it(queue):
+    first, _ = recipe(queue.folder), recipe(queue.folder, "second")
+    queue.refresh()
+    queue.cancel("second")
+    first.unlink()
+    queue.refresh()
+    for name in ("first", "second"):
+        recipe(queue.folder, name, "seed = 2\n")
+    assert [(each.name, each.state) for each in queue.refresh()] == [("first", "waiting"), ("second", "cancelled")]
+
+
+def test_a_wrong_recipe_can_be_submitted_again_and_one_that_has_begun_is_kept(queue, tmp_path):
+    with pytest.raises(QuorateError, match="is not valid TOML"):
+        queue.submit(recipe(tmp_path, text="[task\n"))
+    queue.advance(queue.submit(recipe(tmp_path)), state="failed", why="a file with code is missing")
+    assert queue.submit(recipe(tmp_path)).state == "waiting"
+    queue.run("first").mkdir(parents=True)
+    (queue.run("first") / "run.json").touch()
+    with pytest.raises(QuorateError, match="has begun with another recipe"):
+        queue.submit(recipe(tmp_path, text="seed = 2\n"))
+
+
+def test_no_two_trainings_share_a_name_or_a_run(queue):
+    recipe(queue.folder)
+    queue.refresh()
+    queue.run("first-2").mkdir(parents=True)
+    assert queue.repeat("first").name == "first-3"
+    recipe(queue.folder, "first-3")
+    assert sorted(each.name for each in queue.refresh()) == ["first", "first-3", "first-3-2"]
+
+
+def test_the_server_does_not_undo_a_cancellation(queue, tmp_path):
+    entry = queue.submit(recipe(tmp_path))
+    queue.cancel("first")
+    assert not queue.advance(entry, state="running")
+    assert queue.find("first").state == "cancelled"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import shutil
 import socket
 from contextlib import suppress
 
@@ -10,16 +12,18 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.engines.grpc.server import FederationServer
+from quorate.network import background
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.operators import Ports
-from quorate.sites.queue import recipes
+from quorate.sites.queue import entries, offers, recipes, serve
 from quorate.sites.queue.entries import OVER, Queue
 from quorate.sites.queue.serve import QueueServer
 from quorate.sites.site import attend, work
 from quorate.sites.site.attend import Attendant
 from quorate.sites.site.processes import Processes
+from tests.network.conftest import healthy  # noqa: F401
 
 RECIPE = """
 [task]
@@ -56,12 +60,13 @@ class Lab:
         port = identity.registry.port
         ports = Ports(f"127.0.0.1:{port}", "127.0.0.1:0")
         self.server = QueueServer(self.queue, identity, None, ports, self.log.append)
-        self.sites = []
+        self._places = []
         for number, text in enumerate(rules):
             path = folder / f"{number}.toml"
             path.write_text(text)
             bundle = identities / "invitations" / f"{identity.registry.clients[number].name}.json"
-            self.sites.append(Attendant(bundle, folder / f"home{number}", folder, path, log=self.log.append))
+            self._places.append((bundle, folder / f"home{number}", folder, path))
+        self.restart()
 
     def until(self, condition, *more):
         """Serve until a condition is met; `more` are further coroutines."""
@@ -81,6 +86,11 @@ class Lab:
                     await asyncio.gather(*tasks, return_exceptions=True)
 
         asyncio.run(asyncio.wait_for(main(), 100))
+
+    def restart(self):
+        """Replace server and sites by new ones with the same folders."""
+        self.server = QueueServer(self.queue, self.server.identity, None, self.server.ports, self.log.append)
+        self.sites = [Attendant(*each, log=self.log.append) for each in self._places]
 
     def states(self):
         return {each.name: each.state for each in self.queue.entries()}
@@ -105,6 +115,10 @@ def lab(monkeypatch, tmp_path, identities):
 
     monkeypatch.setattr(Processes, "run", in_this_process)
     monkeypatch.setattr(attend, "_ENDING", 0.5)
+    monkeypatch.setattr(attend, "_POLL", 0.05)
+    monkeypatch.setattr(offers, "_SETTLING", 0.0)
+    for name, seconds in (("_LOOK", 0.05), ("_GRACE", 0.3), ("_RESTART", 1.0), ("_DISK_PAUSE", 0.2)):
+        monkeypatch.setattr(serve, name, seconds)
     return lambda *rules: Lab(tmp_path, identities, rules)
 
 
@@ -141,10 +155,10 @@ def test_a_restart_of_the_server_asks_nobody_again(lab):
     it = lab()
     (it.queue.folder / "one.toml").write_text(RECIPE.replace("quorum = 2\n", ""))
     (entry,) = it.queue.refresh()
-    before = it.server._opened(entry)
+    before = offers.open_training(it.queue, entry, 2)
     settled = recipes.with_cohort(before.recipe, 1)  # as runs store it
     run_folder.create(it.queue.run("one"), settled, "federation", 2, None, {})
-    after = QueueServer(it.queue, it.server.identity)._opened(entry)
+    after = offers.open_training(it.queue, entry, 2)
     assert after.offer.recipe != before.offer.recipe
     assert after.offer.id == before.offer.id
 
@@ -228,3 +242,75 @@ def test_a_process_that_was_killed_is_named_when_the_site_starts_again(lab):
     it.until(lambda: it.sites[0].connected)
     assert any("the process before has not ended properly" in line for line in it.log)
     assert it.sites[0].site.last_life() == ""
+
+
+async def when(condition):
+    while not condition():
+        await asyncio.sleep(0.02)
+
+
+@pytest.mark.integration
+def test_a_restored_queue_says_that_the_sites_have_ended_a_training_and_can_repeat_it(lab, tmp_path):
+    it = lab(RULES, RULES)
+    (it.queue.folder / "one.toml").write_text(RECIPE)
+    it.queue.refresh()
+    shutil.copytree(it.queue.folder, tmp_path / "before")
+
+    def have_ended(count):
+        return all([each.state for each in site.site.trainings()] == ["ended"] * count for site in it.sites)
+
+    it.until(lambda: it.states()["one"] == "finished" and have_ended(1))
+
+    shutil.copy(tmp_path / "before/queue.json", it.queue.folder)  # the run is newer than this, and finished
+    it.restart()
+    it.until(lambda: it.states()["one"] in OVER)
+    assert it.states() == {"one": "finished"}
+
+    for count in (2, 3):  # the second time, the backup has lost a training `one-2`, too
+        shutil.rmtree(it.queue.folder)
+        shutil.copytree(tmp_path / "before", it.queue.folder)
+        it.restart()
+
+        async def repeat():
+            await when(lambda: it.states()["one"] in OVER)
+            it.queue.repeat("one")
+
+        it.until(lambda: it.states().get("one-2") in OVER and have_ended(count), repeat())  # noqa: B023
+        assert it.states() == {"one": "failed", "one-2": "finished"}
+        assert "it has already ended at `" in it.queue.find("one").why
+        assert f"`quorate federation repeat {it.queue.folder} one` begins" in it.queue.find("one").why
+
+
+@pytest.mark.integration
+def test_a_full_disk_is_reported_and_the_training_goes_on_when_there_is_space(lab, monkeypatch):
+    it, full, health = lab(RULES, RULES), [], []
+    (it.queue.folder / "one.toml").write_text(RECIPE)
+    commit = FederationServer.commit
+
+    def unless_full(write):
+        def written(path, content):
+            if full:
+                raise OSError(errno.ENOSPC, "No space left on device", path.name)
+            write(path, content)
+
+        return written
+
+    def fill_once(self, round, *arguments):
+        commit(self, round, *arguments)
+        if not health:
+            full.append(True)
+            raise OSError(errno.ENOSPC, "No space left on device", "state")
+
+    async def free_space():
+        await when(lambda: "storing the end" in background.failures())
+        health.append(background.failures())
+        full.clear()
+
+    for name in ("write_atomically", "append_line"):
+        monkeypatch.setattr(entries, name, unless_full(getattr(entries, name)))
+    monkeypatch.setattr(FederationServer, "commit", fill_once)
+    monkeypatch.setattr(serve, "_ATTEMPTS", 1)
+    it.until(lambda: it.states().get("one") in OVER and not background.failures(), free_space())
+    assert it.states() == {"one": "finished"}
+    assert "`queue.json`: No space left on device" in health[0]
+    assert any("the disk is full" in each["text"] for each in it.queue.events())

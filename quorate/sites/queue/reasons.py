@@ -1,0 +1,55 @@
+"""The sentences that tell an operator why a training waits, or can't go on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorate.sites.queue.board import Tally
+
+_SHOWN = 3  # clients in a line
+_REASON = 450  # characters of one client's reason
+
+
+def too_few(tally: Tally, needed: int, names: Sequence[str], repeat: str) -> str:
+    """Return how many clients take part in a training, and why the others don't.
+
+    Args:
+        names: The names of all clients.
+        repeat: The command that repeats the training.
+    """
+    count = f"{len(tally.willing)} of at least {needed} clients take part"
+    advice = f"`{repeat}` begins a new training" if tally.ended else ""
+    return "; ".join(filter(None, [count, left_out(tally, names), advice]))
+
+
+def left_out(tally: Tally, names: Sequence[str]) -> str:
+    """Return which clients don't take part in a training, and why; "" if all do."""
+    parts = _groups(names, ("away", tally.absent)) + _deciding(tally, names)
+    if tally.ended:
+        parts.append(f"it has already ended at {_listed(tally.ended, names)}, as after the restoration of a backup")
+    parts += [f"refused by {why[:_REASON]}" for why in list(tally.refusing.values())[:_SHOWN]]
+    if len(tally.refusing) > _SHOWN:
+        parts.append(f"{len(tally.refusing) - _SHOWN} others refuse, too")
+    return "; ".join(parts)
+
+
+def undecided(tally: Tally, names: Sequence[str], start: str) -> str:
+    """Return for whose decision a training waits, although enough clients take part.
+
+    Args:
+        start: The command that begins the training without them.
+    """
+    return "; ".join([*_deciding(tally, names), f"`{start}` begins without them"])
+
+
+def _deciding(tally: Tally, names: Sequence[str]) -> list[str]:
+    return _groups(names, ("a person has to decide at", tally.asking), ("no decision yet from", tally.undecided))
+
+
+def _groups(names: Sequence[str], *groups: tuple[str, Sequence[int]]) -> list[str]:
+    return [f"{what}: {_listed(numbers, names)}" for what, numbers in groups if numbers]
+
+
+def _listed(numbers: Sequence[int], names: Sequence[str]) -> str:
+    more = f" and {len(numbers) - _SHOWN} others" if len(numbers) > _SHOWN else ""
+    return ", ".join(f"`{names[each]}`" for each in numbers[:_SHOWN]) + more
