@@ -25,6 +25,8 @@ from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, classified
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table
+from quorate.tasks.data_gate.gate import admit_file, get_gate
+from quorate.tasks.data_gate.rules import DataRefused
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT
 
@@ -79,12 +81,13 @@ def images(
     if not 8 <= size <= 1024:
         raise RecipeError(f"`size` is a number of pixels from 8 to 1024; got {size}", "size = 64")
     given = in_table(data, file, path, target, folder) if file else in_folders(data, folder, SUFFIXES)
-    answer, x, y, notes = _read(given, next(map(Feature.model_validate, features), None), size, colours)
+    answer, whole, notes = _read(given, next(map(Feature.model_validate, features), None), size, colours)
+    x, y = whole.x, whole.y
     if test_folder:
-        _, x_test, y_test, more = _read(in_folders(data, test_folder, SUFFIXES), answer, size, colours)
-        train, held_out, notes = Data(x, y), Data(x_test, y_test), [*notes, *more]
+        _, held_out, more = _read(in_folders(data, test_folder, SUFFIXES), answer, size, colours)
+        train, notes = whole, [*notes, *more]
     else:
-        train, held_out = (Data(x[part], y[part]) for part in divided(len(x), test))
+        train, held_out = (Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test))
     return Task(
         model=partial(_build, model, x.shape[1], size, len(answer.categories), recipe_folder),
         loss=functional.cross_entropy,
@@ -98,14 +101,17 @@ def images(
 
 def _read(
     files: LabelledFiles, feature: Feature | None, size: int, colours: Colours
-) -> tuple[Feature, Tensor, Tensor, list[str]]:
-    """Return the classes, the images (n, channels, size, size) that can be read, their classes (n,), and notes."""
+) -> tuple[Feature, Data, list[str]]:
+    """Return the classes, the images (n, channels, size, size) that can be read with their classes, and notes."""
     answer, y, places = classified(files.labels, feature)
     channels = 3 if colours == "colour" else 1
     if len(y) * channels * size * size * 4 > LIMIT:
         raise DataError(f"{len(y)} images of {size} x {size} pixels take more than {LIMIT} bytes", "a smaller `size`")
     x, lost, kept = torch.empty(len(y), channels, size, size), dict[str, list[str]](), list[int]()
     paths = [files.paths[place] for place in places.tolist()]
+    gate = get_gate()
+    for path in paths:
+        admit_file(path)
     with ThreadPoolExecutor(torch.get_num_threads()) as pool:
         found = pool.map(partial(read_image, size=size, colours=colours), paths)
         for place, (path, image) in enumerate(zip(paths, found, strict=True)):
@@ -120,7 +126,10 @@ def _read(
             f"none of {len(paths)} images can be read: {'; '.join(notes)}", "`folder` is where the files are"
         )
     notes = [*files.notes, f"{len(kept):,} images of {len(answer.categories)} classes", *notes]
-    return answer, x[: len(kept)], y[torch.tensor(kept)], notes
+    found_data = Data(x[: len(kept)], y[torch.tensor(kept)])
+    if gate is not None and not gate.rules.person:  # several rows of a table may name the same image
+        return answer, found_data.set_origins(gate.number_files([paths[place] for place in kept])), notes
+    return answer, found_data.set_origins(files.labels.origins, places[torch.tensor(kept)]), notes
 
 
 def _left_out(reason: str, names: Sequence[str]) -> str:
@@ -139,6 +148,8 @@ def read_image(path: Path, size: int, colours: Colours) -> Tensor | str:
             image.draft(mode, (2 * size, 2 * size))  # JPEG files are decoded in a smaller size
             upright = _opaque(ImageOps.exif_transpose(image)).convert(mode)
             pixels = np.asarray(ImageOps.fit(upright, (size, size), Image.Resampling.BILINEAR))
+    except DataRefused:
+        raise
     except FileNotFoundError:
         return "missing"
     except Exception:  # decoders raise all kinds of errors

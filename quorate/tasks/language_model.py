@@ -22,9 +22,10 @@ from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import divided
+from quorate.tasks.data_gate.people import NOBODY, join_origins
 from quorate.tasks.language.documents import Document, read_documents
 from quorate.tasks.language.model import Gpt
-from quorate.tasks.language.packing import beginnings, opened, packed
+from quorate.tasks.language.packing import Sequences, beginnings, opened, packed
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.tokens import Bytes, Piece, Pretrained, Tokens
 from quorate.tasks.models.pretrained import tokenizer
@@ -182,9 +183,9 @@ def _sequences(
         tests: the documents for the test; None: a share of the others.
         alone: whether each document for training has one sequence, and shares it with none.
     """
-    own, notes = [_Cut(each.owner, _cut(each, tokens)) for each in documents], list[str]()
+    own, notes = [_Cut(each.owner, _cut(each, tokens), each.origin) for each in documents], list[str]()
     if tests is not None:
-        others = [_Cut(each.owner, _cut(each, tokens)) for each in tests]
+        others = [_Cut(each.owner, _cut(each, tokens), each.origin) for each in tests]
     elif len(own) >= _FEW or any(len(each.pieces) > 1 for each in own):
         places = divided(len(own), share)
         own, others = ([own[place] for place in part] for part in places)
@@ -208,6 +209,7 @@ class _Cut(NamedTuple):
 
     owner: int | str
     pieces: Sequence[Piece]
+    origin: int | None
 
 
 def _cut(document: Document, tokens: Tokens) -> Sequence[Piece]:
@@ -222,7 +224,7 @@ def _divided(text: _Cut, share: float) -> tuple[_Cut, _Cut]:
         raise RecipeError(f"`test` is a share of the texts between 0 and 1; got {share}", "test = 0.1")
     tokens = text.pieces[0].tokens
     at, learnt = len(tokens) - max(1, round(share * len(tokens))), text.pieces[0].learnt
-    return _Cut(text.owner, [Piece(tokens[:at], learnt)]), _Cut(text.owner, [Piece(tokens[at - 1 :], learnt)])
+    return text._replace(pieces=[Piece(tokens[:at], learnt)]), text._replace(pieces=[Piece(tokens[at - 1 :], learnt)])
 
 
 def _packed(
@@ -241,14 +243,33 @@ def _packed(
     Raises:
         DataError: if nothing is to be learnt.
     """
-    of_owner = dict[int | str, list[Sequence[Piece]]]()
-    for owner, pieces in documents:
-        of_owner.setdefault(owner, []).append(pieces)
+    of_owner = dict[int | str, list[_Cut]]()
+    for document in documents:
+        of_owner.setdefault(document.owner, []).append(document)
     pack = beginnings if alone else packed
-    found = {owners[owner]: pack(each, length, tokens.end) for owner, each in of_owner.items()}
+    found = {owners[owner]: pack([each.pieces for each in own], length, tokens.end) for owner, own in of_owner.items()}
     key = torch.cat([torch.full((len(each.x),), owner) for owner, each in found.items()])
     if not len(key):
         raise DataError("there is too little text to train and to test", "add some; of chats, answers are learnt")
     learnt = torch.cat([each.y for each in found.values()]) > 0
     weight = 1 / length if alone else len(key) / int(learnt.sum())
-    return Data(torch.cat([each.x for each in found.values()]), learnt * weight, key)
+    origins = join_origins([_find_origins(own, pack, length) for own in of_owner.values()])
+    return Data(torch.cat([each.x for each in found.values()]), learnt * weight, key).set_origins(origins)
+
+
+def _find_origins(
+    documents: Sequence[_Cut], pack: Callable[[Sequence[Sequence[Piece]], int, int], Sequences], length: int
+) -> Tensor | None:
+    """Return the origin (n, length) of each token that is learnt in packed documents; None outside a site.
+
+    Packing depends on the lengths of documents only, so it is repeated with each one's number in place of its tokens.
+    """
+    origins = [each.origin for each in documents if each.origin is not None]
+    if len(origins) < len(documents):
+        return None
+    numbered = [
+        [Piece([number] * len(piece.tokens), piece.learnt) for piece in each.pieces]
+        for number, each in enumerate(documents)
+    ]
+    x, y = pack(numbered, length, 0)
+    return torch.where(y > 0, torch.tensor(origins)[x[:, 1:].clamp(min=0)], NOBODY)

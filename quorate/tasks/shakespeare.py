@@ -18,6 +18,7 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, accuracy
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.plays import read_turns
 
@@ -107,6 +108,8 @@ def sequences(data: Path | None, file: str, length: int, speakers: int | None = 
         key.append(torch.full((n,), speaker))
         test.append(torch.arange(n) >= n - round(TEST_SHARE * n))
     data_of_all, is_test = Data(torch.cat(x), torch.cat(y), torch.cat(key)), torch.cat(test)
+    if (gate := get_gate()) is not None:  # the text of a speaker is one document
+        data_of_all.set_origins(gate.number_rows(path, torch.cat(key)))
     if not is_test.any():
         raise DataError(
             f"`{path}` has no speaker with enough text for training and test sequences of {length} characters",
@@ -134,4 +137,4 @@ def _longest(texts: dict[str, str], speakers: int | None) -> dict[str, str]:
 
 def _subset(data: Data, chosen: Tensor) -> Data:
     assert data.key is not None
-    return Data(data.x[chosen], data.y[chosen], data.key[chosen])
+    return Data(data.x[chosen], data.y[chosen], data.key[chosen]).set_origins(data.origins, chosen)

@@ -68,7 +68,7 @@ def table(
         l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of rows.
         sheet: of a workbook; "": the largest.
         encoding: of a file of text, such as "cp1250"; "": it is found.
-        site: the file, beside the table, in which its owner describes columns.
+        site: the file, beside the table or in a folder above it, in which its owner describes columns.
         categories: those of some columns, by name, if they are known: with differential privacy, the names of rare ones
             leave no site of a federation. None: the data have them.
         features: how columns become inputs and, the last one, the target; (): decided by the data, and stored with the
@@ -107,7 +107,7 @@ def table(
         l2=l2,
         settled={"features": [each.model_dump(mode="json", exclude_defaults=True) for each in chosen], "l2": l2},
         notes=notes,
-        read_rows=lambda path: _new_rows(path, data, chosen, sheet, encoding, site),
+        read_rows=lambda path: _new_rows(path, data, chosen, sheet, encoding, site, file),
     )
     if answer.categories:
         return task
@@ -142,10 +142,25 @@ def shares(
 
 
 def _new_rows(
-    path: Path, data: Path | None, features: Sequence[Feature], sheet: str, encoding: str, site: str
+    path: Path,
+    data: Path | None,
+    features: Sequence[Feature],
+    sheet: str,
+    encoding: str,
+    site: str,
+    file: str | Sequence[str],
 ) -> NewRows:
     """Read rows for which a trained model predicts, with their keys, and their targets if all have one."""
-    read = partial(read_rows, path.parent, path.name, sheet, encoding, site, new_for=data or path.parent)
+    read = partial(
+        read_rows,
+        path.parent,
+        path.name,
+        sheet,
+        encoding,
+        site,
+        new_for=data or path.parent,
+        trained_on=file if data else (),
+    )
     needed = {each.name: None if each.kind == "category" else each.kind for each in features}
     try:
         rows = read(needed=needed)
@@ -188,7 +203,12 @@ def _encoded(rows: Rows, features: Sequence[Feature], owner: str, test: float | 
     owners = rows.columns[owner].values.cast(pl.String).rank("dense") if owner else rows.files
     key = torch.from_numpy(owners.fill_null(0).cast(pl.Int64).to_numpy().copy())[known]
     parts = [torch.arange(len(y))] if test is None else divided(len(y), test)
-    return [Data(inputs(rows.columns, features[:-1], known[part]), y[part], key[part]) for part in parts]
+    return [
+        Data(inputs(rows.columns, features[:-1], known[part]), y[part], key[part]).set_origins(
+            rows.origins, known[part]
+        )
+        for part in parts
+    ]
 
 
 def _build(model: str, inputs: int, outputs: int, hidden: int, folder: Path) -> nn.Module:

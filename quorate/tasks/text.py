@@ -82,12 +82,14 @@ def text(
     given = _in_table(data, file, column, target) if file else _in_files(data, folder)
     answer, y, places = classified(given.labels, next(map(Feature.model_validate, features), None))
     x = _encoded(given, places, tokens, padding, length)
+    whole = Data(x, y).set_origins(given.labels.origins, places)
     if test_file:
         others = _in_table(data, test_file, column, target)
         _, y_test, places = classified(others.labels, answer)
-        train, held_out = Data(x, y), Data(_encoded(others, places, tokens, padding, x.shape[1], exact=True), y_test)
+        x_test = _encoded(others, places, tokens, padding, x.shape[1], exact=True)
+        train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
     else:
-        train, held_out = (Data(x[part], y[part]) for part in divided(len(x), test))
+        train, held_out = (Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test))
     return Task(
         model=partial(_build, model, len(answer.categories), width, recipe_folder, padding),
         loss=functional.cross_entropy,

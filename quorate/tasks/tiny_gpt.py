@@ -231,4 +231,5 @@ def _spread(data: Data, number: int) -> Data:
             f"test_sequences = {min(256, len(data))}",
         )
     chosen = torch.arange(number) * len(data) // number
-    return Data(data.x[chosen], data.y[chosen], None if data.key is None else data.key[chosen])
+    key = None if data.key is None else data.key[chosen]
+    return Data(data.x[chosen], data.y[chosen], key).set_origins(data.origins, chosen)

@@ -21,8 +21,9 @@ from quorate.tasks.columns import ByName, Table
 from quorate.tasks.columns.encoding import as_text, places_of
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import Kind
-from quorate.tasks.columns.tables import SITE, files_of, read_columns, read_rows, site_settings
+from quorate.tasks.columns.tables import SITE, files_of, find_mapping, read_columns, read_rows
 from quorate.tasks.data.new_rows import NewRows, own_keys
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import keys_of
 from quorate.tasks.readers.lines import excerpt
@@ -68,7 +69,7 @@ def vertical_table(
         hidden: outputs of each party's layer, which it sends, and units of the layer above.
         sheet: of a workbook; "": the largest.
         encoding: of a file of text, such as "cp1250"; "": it is found.
-        site: the file, beside a table, in which its owner describes columns.
+        site: the file, beside a table or in a folder above it, in which its owner describes columns.
 
     Returns:
         A task with x (n, bins * columns), float32, and y (n,), int64: the place of the label among all, sorted.
@@ -91,7 +92,7 @@ def vertical_table(
         (path,) = _files(data, file, party)
         needed: dict[str, Kind | None] = {name: "text" if name in (text or ()) else None for name in columns[party]}
         needed |= ({label: None} if party == first else {}) | ({} if key is None else {key: "key"})
-        settings = site_settings(require_folder(data), site)
+        settings = find_mapping(require_folder(data), path, site).settings
         table, cells = read_columns(
             path, settings, needed, "ignore", encoding=encoding, sheet=sheet, header=header or (), site=site
         )
@@ -104,16 +105,27 @@ def vertical_table(
             labels[:] = _classes(table, cells[label], classes)
             y = _places(cells[label], labels)
         keys = None if key is None else keys_of(path, key, table.place, cells[key].values).to_list()
-        return PartyTable(_inputs(encodings[party], cells, len(table), bins), y, keys)
+        return PartyTable(_inputs(encodings[party], cells, len(table), bins), y, keys, table.origins)
 
     tables = PartyTables(list(columns), read, _here(columns, data, file), test)
+    if get_gate() is not None:  # a site refuses and records files when it loads the task, and not later
+        _ = [tables[party] for party in tables.here]
 
     def new_rows(path: Path) -> NewRows:
         """Read the columns of all parties from one table, and encode them as those of the training data."""
         tables.require_all()
         _ = [tables[party] for party in columns]  # which learns the encodings
         needed = {name: each.kind_of_new_rows for own in encodings.values() for name, each in own.items()}
-        rows = read_rows(path.parent, path.name, sheet, encoding, site, new_for=data, needed=needed)
+        rows = read_rows(
+            path.parent,
+            path.name,
+            sheet,
+            encoding,
+            site,
+            new_for=data,
+            needed=needed,
+            trained_on=file.replace(PARTY, first),
+        )
         x = torch.cat([_inputs(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1)
         y = _places(rows.columns[label], labels) if rows.columns.has(label) else None
         y = None if y is None or bool((y < 0).any()) else y

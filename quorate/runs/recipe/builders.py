@@ -28,6 +28,7 @@ from quorate.exchange.sparse_collectives.gather import gather
 from quorate.programs import Plan
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
+from quorate.tasks.data_gate import get_gate
 from quorate.training.lr_schedules import Product
 from quorate.training.optimizer import Optimizer, optimizer_class
 
@@ -63,6 +64,9 @@ def load_task(task: Mapping[str, Any], program: Mapping[str, Any], folder: Path,
         raise RecipeError(f"task `{task['name']}` must return a quorate.tasks.Task, got {made!r}")
     require_kind(type(made), task, program, folder)
     if isinstance(made, Task) and WEIGHTS in task and WEIGHTS not in make.keywords:
+        if (gate := get_gate()) is not None:  # safetensors opens files past the gate's audit hook
+            gate.require_file(folder / task[WEIGHTS], task[WEIGHTS])
+            gate.admit_file(folder / task[WEIGHTS])
         made = replace(made, weights=folder / task[WEIGHTS])
     skips = SKIP in task and SKIP not in make.keywords
     if isinstance(made, Task) and (skips or not (made.train.in_memory and made.test.in_memory)):

@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import TypeVar
 
 import polars as pl
+from torch import Tensor
 
 from quorate.core.errors import DataError, suggestion
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.tables import normal as normal
 
 MISSING = (
@@ -34,8 +36,11 @@ class ByName(dict[str, T]):
 
         Raises:
             DataError: if there is no such column, or several are as similar.
+            DataRefused: if a site's rules have withheld it.
         """
-        found = [name] if super().__contains__(name) else [each for each in self if normal(each) == normal(name)]
+        found = self._find(name)
+        if not found and (gate := get_gate()) is not None:
+            gate.require_column(name)
         if len(found) != 1:
             what = "several columns like" if found else "no column"
             raise DataError(f"the table has {what} `{name}`", suggestion(name, found or self))
@@ -43,10 +48,11 @@ class ByName(dict[str, T]):
 
     def has(self, name: str) -> bool:
         """Return whether there is one such column."""
-        try:
-            return bool(self.spelt(name))
-        except DataError:
-            return False
+        found = self._find(name)
+        return len(found) == 1 and bool(found[0])
+
+    def _find(self, name: str) -> list[str]:
+        return [name] if super().__contains__(name) else [each for each in self if normal(each) == normal(name)]
 
     def __missing__(self, name: str) -> T:
         return self[self.spelt(name)]
@@ -109,6 +115,7 @@ class Table:
         place: the number of row i in the file, counted from 1 as editors and spreadsheets show it.
         point: the decimal mark that follows from the form of the file; "": either.
         notes: what was left out or assumed, as sentences without a full stop.
+        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
     """
 
     path: Path
@@ -116,6 +123,7 @@ class Table:
     place: Callable[[int], int]
     point: str = ""
     notes: list[str] = field(default_factory=list)
+    origins: Tensor | None = None
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values()))) if self.columns else 0

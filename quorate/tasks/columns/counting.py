@@ -59,13 +59,16 @@ def row_counts(
     """
     agreed = [SharedColumn.model_validate(each) for each in columns]
     size = sum(each.size for each in agreed)
+    origins = None
     try:
         own, _ = own_columns(task, recipe_folder, data)
+        origins = next((each.origins for each in own.values()), None)
         exact = counts(own, agreed)
         row = torch.from_numpy(exact if protect is None else protect(exact)).float().clamp(max=LARGEST)
     except MissingFile:  # on a server without data of its own
         row = torch.zeros(size)
     both = Data(row.expand(2, -1), torch.zeros(2))  # of a single sample, nothing is sent
+    both.set_origins(None if origins is None else origins.unique().expand(2, -1))
     return Task(lambda: Sum(size), lambda output, y: -output.mean(), both, Data(torch.zeros(0, size), torch.zeros(0)))
 
 

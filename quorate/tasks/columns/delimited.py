@@ -138,6 +138,7 @@ def _cells(path: Path, encoding: str, separator: str, width: int, skipped: int) 
     try:
         frame = pl.read_csv(
             source,
+            glob=False,  # or a name such as `ward [1].csv` would be a pattern of other files
             has_header=False,
             separator=separator,
             schema=dict.fromkeys(names, pl.String),

@@ -10,7 +10,7 @@ import polars as pl
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Cells, Table
 from quorate.tasks.columns.delimited import read_delimited
-from quorate.tasks.columns.layout import is_total
+from quorate.tasks.columns.layout import Locate, find_header, is_total
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file
@@ -37,15 +37,39 @@ def read(
     Raises:
         DataError: if it can't be read, or has no rows.
     """
+    return keep_table_rows(read_cells(path, encoding, sheet, header, is_code), is_code)
+
+
+def read_cells(
+    path: Path,
+    encoding: str,
+    sheet: str,
+    header: Sequence[str],
+    is_code: Callable[[str], bool],
+    locate: Locate = find_header,
+) -> Table:
+    """Read all rows below the header of a table; see `read`.
+
+    Args:
+        locate: finds the header of a workbook's sheet.
+    """
+    if is_delimited(path):
+        return read_delimited(path, encoding, header)
     if path.suffix.lower() in SUFFIXES:
-        table = read_workbook(path, sheet, header)
-    elif path.suffix.lower() in (".parquet", ".pq"):
-        table = _read_parquet(path, is_code)
-    else:
-        table = read_delimited(path, encoding, header)
+        return read_workbook(path, sheet, header, locate)
+    return _read_parquet(path, is_code)
+
+
+def is_delimited(path: Path) -> bool:
+    """Return whether a table is read as a file of text."""
+    return path.suffix.lower() not in (*SUFFIXES, ".parquet", ".pq")
+
+
+def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
+    """Return a table without the rows that are none of its own; see `read`."""
     table = _without_other_rows(table, is_code)
     if not len(table):
-        raise DataError(f"`{path}` has a header, but no rows", "save the table again, with its rows")
+        raise DataError(f"`{table.path}` has a header, but no rows", "save the table again, with its rows")
     return table
 
 
@@ -103,7 +127,8 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     kept = kept.head(len(kept) - below)
     if len(kept) < len(filled):
         columns = ByName({name: each.take(kept) for name, each in columns.items()})
-    return Table(table.path, columns, lambda row: table.place(int(kept[row])), table.point, notes)
+    origins = None if table.origins is None else table.origins[kept.cast(pl.Int64).to_torch()]
+    return Table(table.path, columns, lambda row: table.place(int(kept[row])), table.point, notes, origins)
 
 
 def _clean(cells: Cells, is_code: bool) -> Cells:

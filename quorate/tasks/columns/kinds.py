@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import polars as pl
+from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
@@ -36,6 +37,7 @@ class Column:
         values: (n,), null where a value is missing: Float64 of numbers, and of dates in days since 1970; else strings.
         unit: what stands beside the numbers.
         note: what was assumed, without a full stop.
+        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
     """
 
     name: str
@@ -43,10 +45,12 @@ class Column:
     values: pl.Series
     unit: str = ""
     note: str = ""
+    origins: Tensor | None = field(default=None, repr=False, compare=False)
 
     def take(self, rows: pl.Series) -> Column:
         """Return the column of some rows."""
-        return replace(self, values=self.values.gather(rows))
+        origins = None if self.origins is None else self.origins[rows.cast(pl.Int64).to_torch()]
+        return replace(self, values=self.values.gather(rows), origins=origins)
 
 
 def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
@@ -34,6 +34,10 @@ class Header(NamedTuple):
     row: int
     first: int
     names: list[str]
+
+
+Locate = Callable[[Sequence[Sequence[str]], Sequence[str]], Header]
+"""A function such as `find_header`."""
 
 
 def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Header:
@@ -68,11 +72,21 @@ def is_total(row: Sequence[str]) -> bool:
     return bool(texts) and (TOTAL.match(texts[0]) is not None or is_note)
 
 
+def is_header_row(row: Sequence[str]) -> bool:
+    """Return whether a row can name columns: it holds no numbers other than years."""
+    return all(_YEAR.fullmatch(cell) or not looks_like_number(cell) for cell in row if cell)
+
+
+def name_columns(row: Sequence[str]) -> list[str]:
+    """Return the names of the columns below a header, all different."""
+    return _different(_one_line(row))
+
+
 def _named_header(rows: Sequence[Sequence[str]], names: Sequence[str]) -> Header:
     wanted = set(map(normal, names))
     for place, row in enumerate(rows):
         if wanted <= set(map(normal, row)):
-            return Header(place, place + 1, _different(_one_line(row)))
+            return Header(place, place + 1, name_columns(row))
     filled = [sum(map(bool, row)) for row in rows]
     first = next((place for place, count in enumerate(filled) if count > 1 or count == len(names)), 0)  # below titles
     return Header(-1, first, [*names])

@@ -1,21 +1,22 @@
-"""Which columns of tables this process may use: the others are gone before anything else sees them."""
+"""Restricts the columns of tables, and nothing else; sites use `quorate.tasks.data_gate.guard_data`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
-from quorate.tasks.columns import ByName, Table, normal
+from quorate.tasks.columns import ByName, Table
 from quorate.tasks.columns.settings import ColumnSettings
+from quorate.tasks.data_gate import DataGate, DataRules, get_gate
 
-_rules: tuple[frozenset[str], frozenset[str]] = frozenset(), frozenset()  # of all threads
-_seen = set[str]()
+_restriction: DataGate | None = None  # of all threads
 
 
 @contextmanager
 def restricted(columns: Collection[str], never: Collection[str]) -> Iterator[Callable[[], list[str]]]:
-    """Permit some columns only while the context lasts, in all threads.
+    """Permit some columns only while the context lasts, in all threads. Under `guard_data`, its rules hold instead.
 
     Args:
         columns: that may be used; (): all but those of `never`.
@@ -24,14 +25,18 @@ def restricted(columns: Collection[str], never: Collection[str]) -> Iterator[Cal
     Yields:
         A function that returns the names that no table had until then: they may be misspelt.
     """
-    global _rules
-    before, _rules = _rules, (frozenset(map(normal, columns)), frozenset(map(normal, never)))
-    if any(_rules):
-        _seen.clear()
+    global _restriction
+    gate = DataGate(DataRules(Path(Path.cwd().anchor), columns=tuple(columns), never=tuple(never)))
+    before, _restriction = _restriction, gate if columns or never else None
     try:
-        yield lambda: [name for name in (*columns, *never) if normal(name) not in _seen]
+        yield lambda: list(gate.unknown)
     finally:
-        _rules = before
+        _restriction = before
+
+
+def get_table_gate() -> DataGate | None:
+    """Return the gate through which tables are read; None if nothing restricts them."""
+    return get_gate() or _restriction
 
 
 def is_permitted(name: str, heading: str = "") -> bool:
@@ -40,16 +45,14 @@ def is_permitted(name: str, heading: str = "") -> bool:
     Args:
         heading: in the file, if it differs.
     """
-    columns, never = _rules
-    names = {normal(name), normal(heading or name)}
-    return not names & never and (not columns or bool(names & columns))
+    gate = get_table_gate()
+    return gate is None or gate.rules.find_forbidding_rule([name, heading]) is None
 
 
 def permitted(table: Table, settings: Mapping[str, ColumnSettings]) -> tuple[Table, Mapping[str, ColumnSettings]]:
     """Return a table without columns that must not be used, and without what is written about them."""
-    if not any(_rules):
+    if get_table_gate() is None:
         return table, settings
-    _seen.update(map(normal, [*table.columns, *settings]))
     common = {table.columns.spelt(each.source or name): name for name, each in settings.items()}
     kept = ByName({name: each for name, each in table.columns.items() if is_permitted(common.get(name, name), name)})
     described = {name: each for name, each in settings.items() if is_permitted(name, each.source or name)}

@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
-import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 import numpy as np
 import polars as pl
+from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.core.files import parsed_toml, read_text
-from quorate.core.settings import checked
 from quorate.tasks.columns import MISSING, ByName, Table, normal
 from quorate.tasks.columns.files import read
 from quorate.tasks.columns.kinds import Column, decided
-from quorate.tasks.columns.permission import permitted
+from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
+from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.written import unambiguous_numbers
+from quorate.tasks.data_gate import DataRefused, get_gate
+from quorate.tasks.data_gate.column_rules import SITE as SITE
+from quorate.tasks.data_gate.people import join_origins
+from quorate.tasks.data_gate.tables import read_guarded
 from quorate.tasks.readers import find, require_folder
-
-SITE = "site.toml"
-"""The file in which the owner of a table describes its columns."""
 
 
 def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
@@ -32,17 +33,33 @@ def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
     Raises:
         QuorateError: if it is not valid, or has an unknown key.
     """
-    path = data / name
-    if not path.is_file():
-        return {}
-    try:
-        whole = parsed_toml(read_text(path))
-    except tomllib.TOMLDecodeError as error:
-        raise DataError(f"`{path}` is not valid TOML: {error}") from error
-    columns = whole.get("columns", {})
-    if not isinstance(columns, Mapping):
-        raise DataError(f"`{path}`: `columns` must be a table", "[columns.age]")
-    return {each: checked(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
+    return read_site_file(data / name)
+
+
+def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
+    """Return what the owner has written about the columns of a table, beside it and in the folders above it.
+
+    Args:
+        data: the data folder, above which nothing is looked for.
+        site: the name of the owner's files.
+
+    Raises:
+        DataRefused: if another name than the usual one would replace a site's own mapping.
+        QuorateError: if a file is not valid.
+    """
+    files = list_site_files(data, path.parent, site)
+    if (gate := get_table_gate()) is not None:
+        rules = gate.find_column_rules(path)
+        if site == SITE:
+            return SiteMapping(rules.mappings, lambda heading: rules.find_forbidding_rule([heading]) is None)
+        if rules.mappings or rules.limiting_rule or gate.rules.person:
+            raise DataRefused(
+                f"`{SITE}` is this site's own mapping of columns, which a recipe can't replace by `{site}`",
+                "leave out `site` in [task]",
+            )
+        for each in files or [data / site]:
+            gate.require_file(each, site)
+    return SiteMapping({each: read_site_file(each) for each in files})
 
 
 def files_of(data: Path | None, names: str | Sequence[str]) -> list[Path]:
@@ -50,10 +67,14 @@ def files_of(data: Path | None, names: str | Sequence[str]) -> list[Path]:
 
     Raises:
         DataError: if there is no such file.
+        DataRefused: if a site's rules forbid one of them.
     """
     folder, found = require_folder(data), list[Path]()
     for name in [names] if isinstance(names, str) else names:
         matching = [each for each in sorted(folder.glob(name)) if each.is_file()] if set(name) & set("*?[") else []
+        if (gate := get_gate()) is not None:
+            for each in matching:
+                gate.require_file(each, name)
         found += [find(folder, str(each.relative_to(folder))) for each in matching] or [find(folder, name)]
     return found
 
@@ -75,6 +96,11 @@ class Rows:
     def __len__(self) -> int:
         return len(self.files)
 
+    @property
+    def origins(self) -> Tensor | None:
+        """(n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`."""
+        return next(iter(self.columns.values())).origins
+
 
 def read_rows(
     data: Path | None,
@@ -85,6 +111,8 @@ def read_rows(
     new_for: Path | None = None,
     texts: Sequence[str] = (),
     needed: Mapping[str, Kind | None] | None = None,
+    trained_on: str | Sequence[str] = (),
+    literal: bool = False,
 ) -> Rows:
     """Read one or several files with the same columns.
 
@@ -97,17 +125,29 @@ def read_rows(
             columns holds, as far as the new file has them.
         texts: columns that hold texts, whatever they look like.
         needed: see `read_columns`.
+        trained_on: the names of the files in `new_for` on which the model was trained.
+        literal: `names` is the name of one file, even if it looks like a pattern.
 
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
     """
-    paths, settings = files_of(data, names), site_settings(require_folder(data), site)
-    settings = settings or ({} if new_for is None else site_settings(new_for, site))
-    settings = {name: ColumnSettings(kind="text") for name in texts} | settings
+    paths, folder = [find(data, str(names))] if literal else files_of(data, names), require_folder(data)
+    if new_for is None:
+        mappings = [find_mapping(folder, path, site) for path in paths]
+    else:
+        mappings = [_find_new_mapping(path, new_for, trained_on, site) for path in paths]
     parts, notes = list[ByName[Column]](), list[str]()
-    for path in paths:
+    for path, mapping in zip(paths, mappings, strict=True):
         table, columns = read_columns(
-            path, settings, needed, encoding=encoding, sheet=sheet, site=site, partly=new_for is not None
+            path,
+            mapping.settings,
+            needed,
+            encoding=encoding,
+            sheet=sheet,
+            site=site,
+            partly=new_for is not None,
+            texts=texts,
+            is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [f"{path.name}: {note}" for note in table.notes]
         parts.append(columns)
@@ -116,6 +156,16 @@ def read_rows(
     first = parts[0]
     whole = first if len(parts) == 1 else ByName({name: _joined(name, parts, paths) for name in first})
     return Rows(whole, files, notes)
+
+
+def _find_new_mapping(path: Path, data: Path, trained_on: str | Sequence[str], site: str) -> SiteMapping:
+    """Return the mapping of new rows: the one beside them, or else that of the table on which a model was trained."""
+    if read_site_file(path.parent / site):
+        return find_mapping(data if data.resolve() in path.resolve().parents else path.parent, path, site)
+    name = trained_on if isinstance(trained_on, str) else next(iter(trained_on), "")
+    folder = Path(name).parent
+    folders = sorted(data.glob(str(folder))) if set(str(folder)) & set("*?[") and not folder.is_absolute() else []
+    return find_mapping(data, next(iter(folders), data / folder) / path.name, site)
 
 
 def read_columns(
@@ -129,6 +179,8 @@ def read_columns(
     header: Sequence[str] = (),
     site: str = SITE,
     partly: bool = False,
+    texts: Sequence[str] = (),
+    is_optional: Callable[[str], bool] = lambda name: False,
 ) -> tuple[Table, ByName[Column]]:
     """Read a file; return its table, and the columns by their common names.
 
@@ -139,16 +191,30 @@ def read_columns(
         others: whether the other columns are read as keys, or not at all.
         header: the names of all columns, in their order, if the file may have none.
         partly: the file may lack columns that are needed, or described in the settings.
+        texts: columns that hold texts, whatever they look like, unless the settings describe them.
+        is_optional: whether the file may lack a column that the settings describe, which is noted.
 
     Raises:
         DataError: if the file can't be read, or lacks a column.
+        DataRefused: if a site's rules forbid the file, or a column that is needed.
     """
-    known = ByName(settings)
+    gate, as_texts = get_table_gate(), {name: ColumnSettings(kind="text") for name in texts}
+    known = ByName(as_texts | dict(settings))
     own = {name: known[name] if known.has(name) else ColumnSettings() for name in needed or ()}
     own = {name: each.model_copy(update={"kind": (needed or {})[name] or each.kind}) for name, each in own.items()}
     written = {normal(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
     is_other_written = needed is not None and others == "key"
-    table = read(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
+    read_table = read if gate is None else partial(read_guarded, gate)
+    table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
+    if gate is not None:
+        _require_common_names(own, settings)
+    # At a site, a heading that a recipe's `encoding` has garbled must not switch off what is written about it.
+    if needed is None and not partly and not (gate is not None and encoding):
+        lacking = [name for name, each in settings.items() if not table.columns.has(each.source or name)]
+        if lacking := list(filter(is_optional, lacking)):
+            table.notes.append(f"has no column {', '.join(f'`{name}`' for name in lacking)}, which {site} describes")
+            settings = {name: each for name, each in settings.items() if name not in lacking}
+    settings = as_texts | dict(settings)
     if partly:
         own = {name: each for name, each in own.items() if table.columns.has(each.source or name)}
     if needed is not None:
@@ -159,10 +225,19 @@ def read_columns(
         settings = {name: ColumnSettings(kind=others) for name in table.columns if name not in sources} | own
     elif partly:
         settings = {name: each for name, each in settings.items() if table.columns.has(each.source or name)}
-    table, settings = permitted(table, settings)
     columns = decided(table, settings, site)
     columns.update({name: chosen(columns[name]) for name, each in own.items() if each.kind is None})
+    if table.origins is not None:
+        columns.update({name: replace(each, origins=table.origins) for name, each in columns.items()})
     return table, columns
+
+
+def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[str, ColumnSettings]) -> None:
+    """Refuse to read a column by its heading, past what a site has written about it under another name."""
+    renamed = {normal(each.source) for each in settings.values() if each.source} - set(map(normal, settings))
+    for name in own:
+        if normal(name) in renamed:
+            raise DataRefused(f"`{SITE}` gives the column `{name}` another name", "use that name in the recipe")
 
 
 def chosen(column: Column) -> Column:
@@ -189,4 +264,5 @@ def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -
     kind = kinds.pop() if kinds else "ignore"
     dtype = pl.Float64 if kind in ("number", "date") else pl.String
     values = [each.values.clear(len(each.values)) if each.kind == "ignore" else each.values for each in found]
-    return replace(found[0], kind=kind, values=pl.concat([each.cast(dtype) for each in values]))
+    origins = join_origins([each.origins for each in found])
+    return replace(found[0], kind=kind, values=pl.concat([each.cast(dtype) for each in values]), origins=origins)

@@ -13,18 +13,19 @@ from python_calamine import CalamineError, CalamineWorkbook, PasswordError, load
 
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.columns import ByName, Cells, Table
-from quorate.tasks.columns.layout import SAMPLE, find_header
+from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 
 
-def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = ()) -> Table:
+def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate: Locate = find_header) -> Table:
     """Read a sheet of a workbook.
 
     Args:
         sheet: its name; "": the one with most cells, which is noted if there are others.
         names: of all columns, if there may be no header.
+        locate: finds the header.
 
     Raises:
         DataError: if the file can't be read, is protected by a password, or holds no such sheet or no table.
@@ -38,7 +39,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = ()) -> Tab
         raise DataError(f"`{path}` is protected by a password", "save a copy without one") from error
     except CalamineError as error:
         raise DataError(f"`{path}` is not a valid workbook: {error}", DAMAGED) from error
-    header = find_header([[_written(cell) for cell in row] for row in rows[:SAMPLE]], names)
+    header = locate([[_written(cell) for cell in row] for row in rows[:SAMPLE]], names)
     if not header.names:
         raise DataError(f"`{path}` holds no table in its sheet `{name}`", "name another one")
     if header.row < 0 and not names:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
@@ -59,6 +59,8 @@ class Data:
     """The names of the inputs' columns, if x was a data frame."""
     damage: Any = field(default=None, init=False, repr=False, compare=False)
     """What was left out; see `quorate.tasks.data.damaged.Damage`."""
+    origins: Tensor | None = field(default=None, init=False, repr=False, compare=False)
+    """(n, k), from whom the samples come, at a site; see `quorate.tasks.data_gate.people`."""
 
     in_memory: ClassVar[bool] = True
     """Whether all samples are in the tensors `x` and `y`."""
@@ -92,7 +94,18 @@ class Data:
 
     def to(self, device: torch.device | str) -> Data:
         """Return the samples on a device, without their owners."""
-        return Data(self.x.to(device), self.y.to(device), None, self.sampling_weights)
+        return Data(self.x.to(device), self.y.to(device), None, self.sampling_weights).set_origins(self.origins)
+
+    def set_origins(self, origins: Tensor | None, positions: Tensor | None = None) -> Self:
+        """Record from whom these samples come, and return them.
+
+        Args:
+            origins: (m, k), of the rows or samples from which these were taken; None: they are not known.
+            positions: of these among them, or a mask (m,); None: all.
+        """
+        if origins is not None:
+            object.__setattr__(self, "origins", origins if positions is None else origins[positions])
+        return self
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
         """Return the inputs and targets of a batch.

@@ -24,6 +24,7 @@ from quorate.tasks import Task
 from quorate.tasks.data import SKIP, Data, must_be_readable
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import Reader, Samples, subset
+from quorate.tasks.data_gate import DataRefused, get_gate
 
 Skip = bool | dict[str, list[int]]
 """Whether to leave out damaged samples; or their numbers, of "train" and of "test"."""
@@ -195,6 +196,8 @@ class _Trial:
                 return "it is None", None
             batch = default_collate([sample]) if self.stacks and self.thorough else None
             found = first_not_finite(read if self.read.takes_lists and self.thorough else batch)
+        except DataRefused:
+            raise
         except Exception as error:
             return f"{type(error).__name__}: {' '.join(str(error).split())[:100]}", None
         return (None, _shapes(batch)) if found is None else (found[1], None)
@@ -202,7 +205,7 @@ class _Trial:
 
 def _tried(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tuple[Tensor, Any]]:
     """Yield positions with what a trial returns for them; by background processes, if samples have any."""
-    if not workers:
+    if not workers or get_gate() is not None:  # a site's gate does not hold in other processes
         yield from ((part, trial(part, 0, ())) for part in parts)
         return
     from quorate.tasks.data.background_loading import BackgroundLoader

@@ -12,6 +12,7 @@ import polars as pl
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import Rows, read_rows
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import require_folder
 
 
@@ -37,9 +38,12 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
 
     Raises:
         DataError: if there is no such folder, or it holds no such files in folders.
+        DataRefused: if a site's rules forbid one of the files.
     """
-    root = require_folder(data) / folder
+    root, gate = require_folder(data) / folder, get_gate()
     if not root.is_dir():
+        if gate is not None:
+            gate.require_file(root, folder)
         others = [each.name for each in require_folder(data).iterdir() if each.is_dir()]
         raise DataError(f"there is no folder `{root}`", suggestion(folder, others))
     found = [
@@ -49,13 +53,17 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
         for each in sorted(inside.rglob("*"))
         if each.suffix.lower() in suffixes and not each.name.startswith(".")
     ]
+    if gate is not None:
+        gate.require_listing(root, [path for path, _ in found], folder or ".")
     if not found:
         raise DataError(
             f"`{root}` has no folders with files such as `x{suffixes[0]}`",
             "put the files of each class into a folder with its name, or name a table of files and labels as `file`",
         )
     labels = pl.Series("folder", [label for _, label in found])
-    return LabelledFiles([path for path, _ in found], Column("folder", "category", labels), [])
+    paths = [path for path, _ in found]
+    origins = None if gate is None else gate.number_files(paths)
+    return LabelledFiles(paths, Column("folder", "category", labels, origins=origins), [])
 
 
 def in_table(data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str) -> LabelledFiles:

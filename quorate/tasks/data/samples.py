@@ -39,6 +39,7 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import restore, states
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data, to_device
+from quorate.tasks.data_gate import get_gate
 
 if TYPE_CHECKING:
     from quorate.tasks.data.background_loading import BackgroundLoader
@@ -148,7 +149,7 @@ class Samples(Data):
         """Return the same samples, whose batches are on a device."""
         moved = Samples(self.dataset, self.collate, self.key, self.workers, self.sampling_weights, self.takes_lists)
         object.__setattr__(moved, "device", torch.device(device))
-        return moved
+        return moved.set_origins(self.origins)
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
         """Return the inputs and targets of a batch.
@@ -180,7 +181,7 @@ class Samples(Data):
     @cached_property
     def _loader(self) -> BackgroundLoader | None:
         """Background processes; None without any, or if the samples can't be copied to them."""
-        if not self.workers:
+        if not self.workers or get_gate() is not None:  # a site's gate does not hold in other processes
             return None
         from quorate.tasks.data.background_loading import BackgroundLoader
 
@@ -304,10 +305,10 @@ def subset(data: Data, kept: Tensor) -> Data:
     key, weights = (None if each is None else each[kept] for each in (data.key, data.sampling_weights))
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
-        return Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
+        return Samples(part, data.collate, key, data.workers, weights, data.takes_lists).set_origins(data.origins, kept)
     found = Data(data.x[kept], data.y[kept], key, weights)
     object.__setattr__(found, "columns", data.columns)
-    return found
+    return found.set_origins(data.origins, kept)
 
 
 def _items(data: Any, what: str) -> list[Any]:

@@ -159,10 +159,10 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
         held: what is needed of it: the rest is never read. None: all.
     """
     if held is None:
-        return transformers.AutoModelForCausalLM.from_pretrained(name).float()
-    config = transformers.AutoConfig.from_pretrained(name)
+        return transformers.AutoModelForCausalLM.from_pretrained(name, trust_remote_code=False).float()
+    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     with torch.device("meta"):
-        whole = type(transformers.AutoModelForCausalLM.from_config(config))
+        whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
 
     def built(model: Any, config: Any, *others: Any, **options: Any) -> None:
         whole.__init__(model, config, *others, **options)
@@ -178,7 +178,7 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
     if not held.ends:
         config.tie_word_embeddings = False
     kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__})
-    return kind.from_pretrained(name, config=config, dtype=torch.float32)
+    return kind.from_pretrained(name, config=config, dtype=torch.float32, trust_remote_code=False)
 
 
 class _Absent(nn.Module):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
@@ -13,6 +15,7 @@ from torch import Tensor, nn
 from quorate.core import extras
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
+from quorate.tasks.data_gate import DataGate, DataRefused, get_gate
 
 
 class Classifier(nn.Module):
@@ -45,13 +48,15 @@ def classifier(name: str, kind: str, classes: int, padding: int | None = None) -
     """
     with loading(name) as transformers:
         settings = {"num_labels": classes, "ignore_mismatched_sizes": True}
-        return Classifier(getattr(transformers, kind).from_pretrained(name, **settings), padding)
+        return Classifier(
+            getattr(transformers, kind).from_pretrained(name, trust_remote_code=False, **settings), padding
+        )
 
 
 def tokenizer(name: str) -> Any:
     """Return the tokenizer of a pretrained model; see `classifier`."""
     with loading(name) as transformers:
-        return transformers.AutoTokenizer.from_pretrained(name)
+        return transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
 
 
 @contextmanager
@@ -60,7 +65,10 @@ def loading(name: str) -> Iterator[Any]:
 
     Raises:
         RecipeError: if it is not installed, or has no such model.
+        DataRefused: if a site's rules forbid the model.
     """
+    if (gate := get_gate()) is not None:
+        gate.admit_model(name)
     extras.require("pretrained models", "transformers")
     import transformers
 
@@ -71,6 +79,8 @@ def loading(name: str) -> Iterator[Any]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
+            if gate is not None:
+                _admit_base_models(transformers, gate, name)
             yield transformers
     except (OSError, ValueError) as error:
         raise RecipeError(
@@ -81,3 +91,17 @@ def loading(name: str) -> Iterator[Any]:
         logger.setLevel(before)
         if shown:
             bars.enable_progress_bar()
+
+
+def _admit_base_models(transformers: Any, gate: DataGate, name: str) -> None:
+    """Pass the model through the gate that `transformers` also loads if `name` holds only adapters for it."""
+    seen, base = {name}, name
+    while (config := transformers.utils.find_adapter_config_file(base)) is not None:
+        base = str(json.loads(Path(config).read_bytes()).get("base_model_name_or_path") or name)
+        if base in seen:
+            return
+        seen.add(base)
+        try:
+            gate.admit_model(base)
+        except DataRefused as error:
+            raise DataRefused(f"`models` does not allow the base model of `{name}`", error.problem) from error

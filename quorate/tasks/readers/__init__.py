@@ -1,7 +1,8 @@
 """Readers of data files, which treat their content as untrusted.
 
 A reader checks the sizes in a header against the size of the file before it allocates memory, decompresses no more than
-the header states, and never unpickles. Every problem becomes a `DataError` that names the file.
+the header states, and never unpickles. Every problem becomes a `DataError` that names the file. At a site,
+files are found and opened through `quorate.tasks.data_gate`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import BinaryIO
 from torch import Tensor
 
 from quorate.core.errors import DataError, MissingFile
+from quorate.tasks.data_gate.gate import admit_file, get_gate
 
 LIMIT = 2**32  # bytes in memory of the arrays of one file
 DEFLATE = 1032  # the largest compression ratio of gzip and zip
@@ -64,15 +66,30 @@ def find(data: Path | None, *names: str) -> Path:
 
     Raises:
         DataError: if the folder or all of the files are missing.
+        DataRefused: if a site's rules forbid the file that exists or, if none does, all of them.
     """
-    data = require_folder(data)
+    data, gate = require_folder(data), get_gate()
+    if gate is not None and not any(gate.allows_file(data / name) for name in names):
+        gate.require_file(data / names[0], names[0])  # so that nobody learns whether a forbidden file exists
     for name in names:
         if (data / name).is_file():
+            if gate is not None:
+                gate.require_file(data / name, name)
             if (found := _found.get()) is not None:
                 found.add(str(data / name))
             return data / name
     wanted = " or ".join(f"`{name}`" for name in names)
     raise MissingFile(f"data folder `{data}` holds no {wanted}", "put the file there, or give another --data FOLDER")
+
+
+def require_all_columns(path: Path) -> None:
+    """Refuse a file that will be read whole, or by the places of its columns, at a site that withholds columns.
+
+    Raises:
+        DataRefused: naming the rule.
+    """
+    if (gate := get_gate()) is not None:
+        gate.require_no_column_rules(path)
 
 
 @contextmanager
@@ -81,7 +98,9 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
 
     Raises:
         DataError: for every error of the operating system, also inside the `with` block.
+        DataRefused: if a site's rules forbid the file, or columns of the table in it.
     """
+    admit_file(path)
     try:
         if not path.is_file():
             raise DataError(f"`{path}` does not exist, or is not a file", "give the path of a file")

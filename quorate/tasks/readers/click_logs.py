@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import DAMAGED, LIMIT
+from quorate.tasks.readers import DAMAGED, LIMIT, require_all_columns
 from quorate.tasks.readers.hashing import feature_row, require_bits
 from quorate.tasks.readers.lines import bad_line, excerpt, read_lines
 from quorate.tasks.readers.tables import bad_cell, plain_number, read_table
@@ -96,6 +96,7 @@ def _rounded(cell: str) -> str:
 
 
 def _one_hot(path: Path) -> Iterator[Sample]:
+    require_all_columns(path)
     fields = None
     for number, text in read_lines(path):
         if not text.strip():

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import DAMAGED, LIMIT
+from quorate.tasks.readers import DAMAGED, LIMIT, require_all_columns
 from quorate.tasks.readers.lines import read_lines
 
 MAX_LINE_LENGTH = 2**24  # characters: a million features
@@ -36,6 +36,7 @@ def read_libsvm(path: Path, features: int, dtype: torch.dtype) -> tuple[Tensor, 
     """
     from sklearn.datasets import load_svmlight_file
 
+    require_all_columns(path)
     lines = _Lines(path)
     try:
         rows, labels = load_svmlight_file(lines, zero_based=False)

@@ -16,7 +16,7 @@ from itertools import chain
 from pathlib import Path
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import DAMAGED
+from quorate.tasks.readers import DAMAGED, require_all_columns
 from quorate.tasks.readers.lines import bad_line, excerpt, read_lines
 
 SEPARATORS = ",;\t|"
@@ -52,6 +52,7 @@ def read_table(
         DataError: if the file can't be read, it has no such header, a row has too few or too many cells, or a point may
             separate thousands or decimals.
     """
+    require_all_columns(path)
     lines = read_lines(path)
     skipped = list[tuple[int, str]]()
     found: tuple[str, list[int], int] | None = None

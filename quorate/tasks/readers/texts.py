@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers import LIMIT, open_file
+from quorate.tasks.readers import LIMIT, open_file, require_all_columns
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
 
 
@@ -25,4 +25,6 @@ def read_text(path: Path) -> str:
         text = raw.decode(encoding_of(raw[:4]))
     except UnicodeDecodeError:
         text = raw.decode("cp1252", "replace")
+    if "\0" in text:  # of a binary format, which may hold a table
+        require_all_columns(path)
     return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data, digest_of, digest_stride
+from quorate.tasks.data_gate.people import select_origins
 from quorate.tasks.vertical.binned import Inputs
 
 _AT_ONCE = 1 << 14  # rows that are encoded together
@@ -39,11 +40,13 @@ class PartyTable:
         x: (n, inputs), float32, or columns that are encoded where they are needed.
         y: (n,), the labels; None: another party has them.
         keys: of the rows, each another one; None: the tables of all parties have the same rows in the same order.
+        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
     """
 
     x: Inputs
     y: Tensor | None = None
     keys: Sequence[str] | None = None
+    origins: Tensor | None = None
 
 
 class PartyTables:
@@ -96,6 +99,12 @@ class PartyTables:
         y = self[self.names[0]].y
         assert y is not None
         return y[self._common[0]]
+
+    @property
+    def origins(self) -> Tensor | None:
+        """The origins (m, 1) of the rows that all parties have, from the first table that has any; see `y`."""
+        found = (select_origins(self[name].origins, own) for name, own in zip(self.names, self._common, strict=True))
+        return next((each for each in found if each is not None), None)
 
     def inputs(self, rows: Tensor) -> Tensor:
         """Return the inputs (b, all inputs) of some of the rows that all parties have.
@@ -194,6 +203,11 @@ class PartyData(Data):
     def y(self) -> Tensor:
         """The labels (n,)."""
         return self.tables.y[self._rows]
+
+    @cached_property
+    def origins(self) -> Tensor | None:
+        """The origins (n, 1) of the rows, if this machine has all tables."""
+        return select_origins(self.tables.origins, self._rows) if self._is_whole else None
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Tensor, Tensor]:
         """Return the inputs and labels of a batch."""

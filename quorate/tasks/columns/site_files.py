@@ -1,0 +1,78 @@
+"""The files `site.toml`, in which the owner of tables describes their columns.
+
+One holds for all tables in its folder and below it. For a column that several describe, the nearest one counts.
+"""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from quorate.core.errors import DataError
+from quorate.core.files import parsed_toml, read_text
+from quorate.core.settings import checked
+from quorate.tasks.columns import normal
+from quorate.tasks.columns.settings import ColumnSettings
+from quorate.tasks.data_gate.column_rules import SITE
+
+TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx", ".xls", ".xlsm", ".xlsb", ".ods", ".parquet", ".pq")
+
+
+def read_site_file(path: Path) -> dict[str, ColumnSettings]:
+    """Return how an owner's columns are to be read, by their common names; {} without such a file.
+
+    Raises:
+        QuorateError: If it is not valid, or has an unknown key.
+    """
+    if not path.is_file():
+        return {}
+    try:
+        whole = parsed_toml(read_text(path))
+    except tomllib.TOMLDecodeError as error:
+        raise DataError(f"`{path}` is not valid TOML: {error}") from error
+    columns = whole.get("columns", {})
+    if not isinstance(columns, Mapping):
+        raise DataError(f"`{path}`: `columns` must be a table", "[columns.age]")
+    return {each: checked(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
+
+
+def list_site_files(data: Path, folder: Path, name: str = SITE) -> list[Path]:
+    """Return the files that hold for the tables of a folder: that of the data folder first, the nearest one last."""
+    root, inner = Path(os.path.abspath(data)), Path(os.path.abspath(folder))
+    parts = inner.relative_to(root).parts if inner.is_relative_to(root) else None
+    folders = [data, folder] if parts is None else [data.joinpath(*parts[:depth]) for depth in range(len(parts) + 1)]
+    return [each / name for each in folders if (each / name).is_file()]
+
+
+@dataclass(frozen=True)
+class SiteMapping:
+    """What holds for the columns of one table.
+
+    Args:
+        files: The entries of each file, the nearest one last.
+        is_allowed: Whether tasks get the column with a heading; the entries about others are left out.
+    """
+
+    files: Mapping[Path, Mapping[str, ColumnSettings]]
+    is_allowed: Callable[[str], bool] = lambda heading: True
+
+    @property
+    def settings(self) -> dict[str, ColumnSettings]:
+        """How to read columns, by their common names. A nearer file replaces entries of the same name or heading."""
+        found = dict[str, ColumnSettings]()
+        for inner in self.files.values():
+            names, headings = set(map(normal, inner)), {normal(each.source or name) for name, each in inner.items()}
+            outer = [(name, each) for name, each in found.items() if normal(name) not in names]
+            found = {name: each for name, each in outer if normal(each.source or name) not in headings} | dict(inner)
+        return {name: each for name, each in found.items() if self.is_allowed(each.source or name)}
+
+    def holds_for_other_tables(self, table: Path, name: str) -> bool:
+        """Return whether the file that describes a column also holds for other tables, of which it may be one."""
+        folder = [path for path, entries in self.files.items() if name in entries][-1].parent
+        return any(
+            Path(each.name.lower().removesuffix(".gz")).suffix in TABLE_SUFFIXES and each.resolve() != table.resolve()
+            for each in folder.rglob("*")
+        )

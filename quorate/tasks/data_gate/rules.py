@@ -1,0 +1,159 @@
+"""A site's rules on files, columns and pretrained models, and how names are compared with them."""
+
+from __future__ import annotations
+
+import os
+import re
+import unicodedata
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import cached_property
+from itertools import takewhile
+from pathlib import Path, PurePath
+
+from quorate.core.errors import QuorateError
+
+_WILDCARDS = frozenset("*?[")
+
+
+class DataRefused(QuorateError):
+    """A rule of the site forbids what a task is about to read.
+
+    `problem` begins with the rule's name in backticks. It is sent to the server, so it names only what the recipe has
+    named. `hint` is for the site's operator.
+    """
+
+
+@dataclass(frozen=True)
+class DataRules:
+    """What tasks may read at a site.
+
+    Args:
+        folder: The site's data folder.
+        files: Names, folders or patterns, relative to `folder`; (): all files in it. As in a shell, `*` matches no `/`,
+            and `**` matches any number of folders. A symbolic link counts as the file that it leads to.
+        columns: Columns that may be used; (): all but those of `never`.
+        never: Columns that must not be used.
+        person: The column that tells people apart. The gate reads it even if it is forbidden to tasks.
+        models: Names or patterns of pretrained models; None: any of a model hub or of the allowed files; (): none.
+        private: The site's own files and folders that are no data, such as its home folder and its bundle. If they lie
+            inside `folder`, tasks can't read them as data, and the site can still open them.
+    """
+
+    folder: Path
+    files: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+    never: tuple[str, ...] = ()
+    person: str = ""
+    models: tuple[str, ...] | None = None
+    private: tuple[Path, ...] = ()
+
+    @cached_property
+    def root(self) -> Path:
+        """The real path of the data folder."""
+        return resolve_path(self.folder)
+
+    @cached_property
+    def _patterns(self) -> list[tuple[Path, Sequence[str]]]:
+        """Each entry of `files` as the path before its first wildcard, as written and resolved, and the other parts."""
+        split = [_split_pattern(self.root, each) for each in self.files or (".",)]
+        return [(resolve(base), rest) for base, rest in split for resolve in (_make_absolute, resolve_path)]
+
+    @cached_property
+    def _private(self) -> list[Path]:
+        return [each for each in map(resolve_path, self.private) if self.root in each.parents]
+
+    def is_private(self, path: Path) -> bool:
+        """Return whether a real path is one of the site's own files inside the data folder."""
+        return any(path.is_relative_to(each) for each in self._private)
+
+    def allows_path(self, path: Path) -> bool:
+        """Return whether `files` allows an absolute path as it is written; see `resolve_path`."""
+        return not self.is_private(path) and any(_matches(path, base, rest) for base, rest in self._patterns)
+
+    def allows_model(self, name: str) -> bool:
+        """Return whether `models` allows a model of a hub, whose names ignore case."""
+        return self.models is None or any(fnmatchcase(name.lower(), each.lower()) for each in self.models)
+
+    def names_model_folder(self, path: Path) -> bool:
+        """Return whether `models` names a real path on this machine; a pattern that begins with a wildcard does not."""
+        own = [each for each in self.models or () if each and not _WILDCARDS & set(PurePath(each, "_").parts[0])]
+        split = [_split_pattern(Path.cwd(), each) for each in own]
+        return any(_matches(path, resolve_path(base), rest) for base, rest in split)
+
+    def find_forbidding_rule(self, names: Collection[str]) -> str | None:
+        """Return the rule that forbids a column, or None.
+
+        Args:
+            names: All names of the column: its heading, and what the site maps it to. `never` forbids it by any of
+                them, and `columns` allows it by any.
+        """
+        if fold_names(names) & fold_names(self.never):
+            return "never"
+        if self.columns and not set(map(_spell, names)) & set(map(_spell, self.columns)):
+            return "columns"
+        return None
+
+
+def fold_name(name: str) -> str:
+    """Return a column's name without case, accents, blanks and punctuation."""
+    return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", name).casefold()) or name.strip()
+
+
+def fold_names(names: Iterable[str]) -> set[str]:
+    """Return the folded forms of the names that are not empty."""
+    return set(map(fold_name, names)) - {""}
+
+
+def _spell(name: str) -> str:
+    """Return a column's name without case, blanks and punctuation. Accents count, as they can tell words apart."""
+    return re.sub(r"[\W_]", "", unicodedata.normalize("NFC", name).lower()) or name.strip()
+
+
+def resolve_path(path: Path) -> Path:
+    """Return an absolute path without `..` and symbolic links, in the case in which the file system stores it."""
+    real = Path(os.path.realpath(path))
+    if not os.path.lexists(str(real).swapcase()) and not os.path.lexists(real.parent / real.name.swapcase()):
+        return real
+    stored = Path(real.anchor)
+    for part in real.parts[1:]:
+        stored /= _find_stored_name(stored, part)
+    return stored
+
+
+def _find_stored_name(folder: Path, name: str) -> str:
+    """Return how a folder spells a name, on a file system that ignores case."""
+    try:
+        names = os.listdir(folder)
+    except OSError:
+        return name
+    if name in names or not os.path.lexists(folder / name):
+        return name
+    return next((each for each in names if each.casefold() == name.casefold()), name)
+
+
+def _make_absolute(path: Path) -> Path:
+    return Path(os.path.abspath(path))
+
+
+def _split_pattern(folder: Path, pattern: str) -> tuple[Path, Sequence[str]]:
+    """Return the path before the first wildcard of a pattern, and the other parts."""
+    if os.path.lexists(folder / pattern):  # a name such as `ward [2].csv`
+        return folder / pattern, ()
+    parts = PurePath(pattern).parts
+    fixed = list(takewhile(lambda part: not _WILDCARDS & set(part), parts))
+    return folder.joinpath(*fixed), parts[len(fixed) :]
+
+
+def _matches(path: Path, base: Path, pattern: Sequence[str]) -> bool:
+    """Return whether a pattern below a folder matches a path, or a folder that holds it."""
+    return path.is_relative_to(base) and _begins_with(path.parts[len(base.parts) :], pattern)
+
+
+def _begins_with(parts: Sequence[str], pattern: Sequence[str]) -> bool:
+    if not pattern:
+        return True
+    if pattern[0] == "**":
+        return any(_begins_with(parts[skipped:], pattern[1:]) for skipped in range(len(parts) + 1))
+    return bool(parts) and fnmatchcase(parts[0], pattern[0]) and _begins_with(parts[1:], pattern[1:])

@@ -1,0 +1,263 @@
+"""Reads a table without its forbidden columns, whose values change nothing that a task gets.
+
+The usual reader guesses the separator, the encoding and the header from all cells, and then leaves out blank rows and
+totals. Here the header is the row with the names that the site knows, and it alone gives the separator. The other
+columns are dropped at once, so that the encoding and the rows to leave out follow from allowed cells only.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+from pathlib import Path
+from typing import NamedTuple
+
+import polars as pl
+import torch
+from torch import Tensor
+
+from quorate.core.errors import DataError
+from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells
+from quorate.tasks.columns.layout import SAMPLE, Header, find_header, is_header_row, name_columns
+from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
+from quorate.tasks.data_gate.gate import DataGate
+from quorate.tasks.data_gate.rules import DataRefused, fold_name, fold_names
+from quorate.tasks.data_gate.sniffing import holds_records
+from quorate.tasks.readers import LIMIT, open_content
+from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.tables import SEPARATORS
+
+_START = 1 << 20  # characters in which the header is searched
+_UNNAMED = re.compile(r"column ?\d+")
+_NOT_UTF8 = re.compile("[\udc80-\udcff]")
+_CODE_PAGES = (
+    *(f"cp{number}" for number in (*range(1250, 1259), 437, 850, 852, 866, 874, 932, 949, 950)),
+    *("gb18030", "euc_jp", "iso8859_2", "iso8859_5", "iso8859_15", "koi8_r", "mac_roman"),
+)
+"""A heading that is not UTF-8 is forbidden if it is in any of these encodings, whichever a recipe names."""
+
+
+def read_guarded(
+    gate: DataGate, path: Path, encoding: str, sheet: str, header: Sequence[str], is_code: Callable[[str], bool]
+) -> Table:
+    """Read the columns of a table that a gate allows, with the origins of its rows; see `columns.files.read`.
+
+    Raises:
+        DataRefused: If the file is forbidden, has no allowed column, or its columns can't be told for certain.
+        DataError: If it can't be read.
+    """
+    gate.require_file(path)
+    rules = gate.find_column_rules(path)
+    rule = rules.limiting_rule or ("person" if gate.rules.person else None)
+    if header and (rule or rules.described):
+        raise DataRefused(f"`{rule or SITE}` goes by this site's own names of columns, which `header` would replace")
+    with gate.reading(path, by_columns=True):
+        table = _read_named_text(gate, rules, path, encoding) if rule and is_delimited(path) else None
+        if table is None:
+            locate = partial(_locate_in_sheet, rules, path) if rule else find_header
+            table = _select(gate, rules, read_cells(path, encoding, sheet, header, is_code, locate))
+        table = keep_table_rows(table, is_code)
+
+    def place(row: int) -> int:
+        with gate.reading(path, by_columns=True):  # the number of a line is found by reading the file again
+            return table.place(row)
+
+    return replace(table, place=place)
+
+
+class _Choice(NamedTuple):
+    """The places of the columns that a task gets, and of the one that tells people apart, if there is exactly one."""
+
+    allowed: list[int]
+    person: int | None
+
+
+def _choose(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = "") -> _Choice:
+    """Decide on each column of a table, and record it."""
+    readings = [_list_readings(name, encoding) for name in names]
+    forbidden = {name for name, each in zip(names, readings, strict=True) if rules.find_forbidding_rule(each)}
+    allowed, given, withheld = list[int](), list[str](), list[str]()
+    for place, (name, each) in enumerate(zip(names, readings, strict=True)):
+        is_copy = not rules.rules.columns and re.sub(r" \d+$", "", name) in forbidden  # the second `hiv` is `hiv 2`
+        is_unnamed = rules.limiting_rule and _UNNAMED.fullmatch(name) and fold_name(name) not in rules.known
+        is_allowed = not (name in forbidden or is_copy or is_unnamed)
+        allowed += [place] if is_allowed else []
+        (given if is_allowed else withheld).append(rules.list_names(each[:1])[-1])
+    gate.record_columns(given, withheld, chain.from_iterable(map(rules.list_names, readings)))
+    if not allowed:
+        raise _refuse_table(rules, path, "allows no column of the table")
+    people = [place for place, each in enumerate(readings) if rules.is_person(each)]
+    return _Choice(allowed, people[0] if len(people) == 1 else None)
+
+
+def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
+    """Return the allowed columns of a table that the usual reader has read."""
+    names = list(table.columns)
+    if rules.limiting_rule and not fold_names(names) & rules.known:
+        if all(map(_UNNAMED.fullmatch, names)):
+            raise _refuse_table(rules, table.path, "names columns, and the table has no header")
+        if len(names) == 1:  # or several, with a separator that is not known here
+            raise _refuse_table(rules, table.path, "names columns, and those of the table can't be told apart")
+    allowed, person = _choose(gate, rules, table.path, names)
+    ids = None if person is None else table.columns[names[person]].written().to_list()
+    origins = _number(gate, rules, table.path, len(table), ids)
+    return replace(
+        table, columns=ByName({names[each]: table.columns[names[each]] for each in allowed}), origins=origins
+    )
+
+
+def _number(
+    gate: DataGate, rules: ColumnRules, path: Path, rows: int, ids: Iterable[str | None] | None
+) -> Tensor | None:
+    """Return the origins of a table's rows."""
+    if ids is None:
+        return gate.number_rows(path, torch.arange(rows))
+    return gate.number_people(map(rules.read_person, ids))
+
+
+def _refuse_table(rules: ColumnRules, path: Path, problem: str) -> DataRefused:
+    rule = "columns" if rules.rules.columns else rules.limiting_rule or "person"
+    return DataRefused(f"`{rule}` {problem}", f"save `{path}` as a plain table, with one header in its first row")
+
+
+def _list_readings(heading: str, encoding: str = "") -> list[str]:
+    """Return what a heading may mean whose bytes were read as UTF-8; the most likely one first."""
+    if not _NOT_UTF8.search(heading):
+        return [heading]
+    found = list[str]()
+    for each in (encoding or "cp1252", "cp1252", *_CODE_PAGES, "latin_1"):
+        with suppress(LookupError, UnicodeError):
+            found.append(_recode(heading, each))
+    return found
+
+
+def _recode(text: str, encoding: str) -> str:
+    return text if text.isascii() else text.encode("utf-8", "surrogateescape").decode(encoding)
+
+
+def _score_header(rows: Sequence[Sequence[str]], known: Collection[str]) -> tuple[int, int]:
+    """Return the largest number of known names in a row that can be a header, and the first such row."""
+    scores = [
+        len(fold_names(chain.from_iterable(map(_list_readings, row))) & set(known)) if is_header_row(row) else 0
+        for row in rows
+    ]
+    best = max(scores, default=0)
+    return best, scores.index(best) if scores else 0
+
+
+def _require_titles_only(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str]], header: int) -> None:
+    """Refuse a table in which a row above the header could be the header, too."""
+    filled = [sum(map(bool, row)) for row in rows[: header + 1]]
+    if any(count > 1 and 2 * count > filled[-1] for count in filled[:-1]):
+        raise _refuse_table(rules, path, "names columns, and the table's header can't be told for certain")
+
+
+def _locate_in_sheet(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str]], names: Sequence[str]) -> Header:
+    """Return the header among the first rows of a workbook's sheet."""
+    score, row = _score_header(rows, rules.known)
+    if not score:
+        return find_header(rows, names)
+    _require_titles_only(rules, path, rows, row)
+    return Header(row, row + 1, name_columns(rows[row]))
+
+
+def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: str) -> Table | None:
+    """Read the allowed columns of a file of text; None if it has no column that the site names."""
+    with _open_text(path) as text:
+        start = text.read(_START)
+    if rules.limiting_rule and holds_records(start):
+        raise _refuse_table(rules, path, "names columns, and this task can't tell those of JSON or XML")
+    stated = re.match(r'"?sep=([^"\n])', start)
+    tops = {each: _split_start(start, each) for each in (stated[1] if stated else SEPARATORS)}
+    scores = {each: _score_header(rows, rules.known) for each, rows in tops.items() if rows}
+    ranks = {each: (score, -row, len(tops[each][row])) for each, (score, row) in scores.items() if score}
+    if not ranks:
+        if rules.rules.columns and not any(map(_UNNAMED.fullmatch, rules.known)):
+            raise _refuse_table(rules, path, "allows no column of the table")
+        return None
+    separator = max(ranks, key=lambda each: ranks[each])
+    top, row = tops[separator], scores[separator][1]
+    _require_titles_only(rules, path, top, row)
+    names = name_columns(top[row])
+    allowed, person = _choose(gate, rules, path, names, encoding)
+    lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
+    ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
+    notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []
+    columns = _decode(path, [names[place] for place in allowed], cells, encoding, notes)
+    origins = _number(gate, rules, path, len(lines), ids)
+    return Table(path, columns, lines.__getitem__, "." if separator == "," else "", notes, origins)
+
+
+@contextmanager
+def _open_text(path: Path) -> Iterator[io.TextIOWrapper]:
+    """Open a file of text. Unless it begins as UTF-16 or UTF-32, bytes that are not UTF-8 are kept as surrogates."""
+    with open_content(path) as file:
+        start = file.peek(64)[:64]  # type: ignore[attr-defined]
+        refuse_other_formats(path, start)
+        encoding = encoding_of(start[:4])
+        text = io.TextIOWrapper(file, encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")
+        limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
+        try:
+            yield text
+        finally:
+            csv.field_size_limit(limit)
+            text.detach()  # the outer context closes the file
+
+
+def _split_start(start: str, separator: str) -> list[list[str]]:
+    """Return the first rows of a text, as far as they can be read with a separator."""
+    rows = list[list[str]]()
+    with suppress(csv.Error):
+        for row in islice(csv.reader(io.StringIO(start), delimiter=separator, skipinitialspace=True), SAMPLE):
+            rows.append([cell.strip() for cell in row])
+    return rows
+
+
+def _read_body(
+    path: Path, separator: str, skipped: int, width: int, places: Sequence[int]
+) -> tuple[list[int], list[list[str]]]:
+    """Return the first line of each row below the header, and the cells of some columns.
+
+    Raises:
+        DataError: If a row has more cells than the header, or a quotation does not end with its cell. The value of one
+            column could end up in another one then.
+    """
+    lines, columns, line = list[int](), [list[str]() for _ in places], 1
+    hint = "write quotation marks around cells that hold the separator or a quotation mark, and a name for each column"
+    with _open_text(path) as text:
+        reader = csv.reader(text, delimiter=separator, skipinitialspace=True, strict=True)
+        try:
+            for number, row in enumerate(reader):
+                if number >= skipped and any(row):
+                    if len(row) > width:
+                        raise DataError(f"`{path}`: line {line} has more cells than the header", hint)
+                    row += [""] * (width - len(row))
+                    lines.append(line)
+                    for column, place in zip(columns, places, strict=True):
+                        column.append(row[place])
+                line = reader.line_num + 1
+        except csv.Error as error:
+            raise DataError(f"`{path}`: line {line} can't be read: {error}", hint) from error
+    return lines, columns
+
+
+def _decode(path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]) -> ByName[Cells]:
+    """Return columns in the given encoding; without one in UTF-8, or else in Windows-1252, which is noted."""
+    with open_content(path) as file:
+        is_wide = encoding_of(file.read(4)) != "utf-8-sig"
+    if not encoding and any(_NOT_UTF8.search("".join(each)) for each in (names, *cells)):
+        encoding = "cp1252"
+        notes.append("read as Windows-1252")
+    try:
+        if encoding and not is_wide:
+            names, *cells = ([_recode(text, encoding) for text in each] for each in (names, *cells))
+    except (LookupError, UnicodeError) as error:
+        raise DataError(f"`{path}` is not {encoding}", "name its encoding, such as cp1250") from error
+    return ByName({name: Cells(pl.Series(each, dtype=pl.String)) for name, each in zip(names, cells, strict=True)})

@@ -1,0 +1,146 @@
+"""No built-in task reads data past the gate. A new task fails here until it has an entry in `SETTINGS`."""
+
+import ast
+import struct
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import quorate
+from quorate.core import registry
+from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, guard_data
+from tests.tasks.data_gate.sites import load, table, ward, write
+
+ROOT = Path(quorate.__file__).parent
+WITHOUT_FILES = {"digits", "digits_cnn", "script"}
+"""Their data come with scikit-learn, or from the user's own code."""
+_LIBSVM = {"file": "rows", "test_file": "rows.t", "features": 2}, ["rows", "rows.t"], 8
+_CLICKS = {"file": "ones", "test_file": "ones.t", "bits": 4}, ["ones", "ones.t"], 8
+_RATINGS = {"file": "ratings.csv"}, ["ratings.csv"], 6
+_PLAY = {"file": "play.txt", "length": 4}, ["play.txt"], 2
+_MNIST = [f"mnist/{part}-{kind}-ubyte" for part in ("train", "t10k") for kind in ("images-idx3", "labels-idx1")]
+_IMAGES, _TEXTS = ([f"{end}/{label}/{n}.{end}" for label in "ab" for n in range(3)] for end in ("png", "txt"))
+SETTINGS = {
+    "adult": ({"file": "adult", "test_file": "adult.t"}, ["adult", "adult.t"], 3),
+    "cifar10": ({"file": "c.npz"}, ["c.npz"], 2),
+    "clicks": _CLICKS,
+    "images": ({"folder": "png", "size": 8}, _IMAGES, 5),
+    "k_means": _LIBSVM,
+    "language_model": ({"file": "txt/a/*", "test_file": "txt/b/*", "length": 4}, _TEXTS, 3),
+    "logistic_regression": _LIBSVM,
+    "mnist": ({}, _MNIST, 2),
+    "movielens": _RATINGS,
+    "movielens_user": _RATINGS,
+    "shakespeare": _PLAY,
+    "sparse_clicks": _CLICKS,
+    "svm": _LIBSVM,
+    "table": (table(test_file="new.csv"), ["ward.csv", "new.csv"], 20),
+    "text": ({"folder": "txt"}, _TEXTS, 5),
+    "tiny_gpt": _PLAY,
+    "vertical_table": ({"file": "ward.csv", "label": "sick", "columns": {"a": ["age"]}}, ["ward.csv"], 16),
+}
+"""Of each task: its settings, the files that it reads, and the rows, speakers or files behind its training data."""
+BY_COLUMNS = {"table", "vertical_table"}
+WITHOUT_TABLES = {"cifar10", "images", "language_model", "mnist", "shakespeare", "text", "tiny_gpt"}
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("data")
+    adult = "39, Private, 7, Bachelors, 13, Divorced, Sales, Wife, White, Male, 0, 0, 40, Cuba, <=50K\n"
+    images, labels = struct.pack(">4I", 0x803, 2, 28, 28) + bytes(2 * 784), struct.pack(">2I", 0x801, 2) + bytes(2)
+    files = {
+        **dict.fromkeys(["adult", "adult.t"], adult * 3),
+        **dict.fromkeys(["rows", "rows.t"], "".join(f"{n % 2} 1:{n}\n" for n in range(8))),
+        **dict.fromkeys(["ones", "ones.t"], "".join(f"{n % 2} {n}:1\n" for n in range(8))),
+        **dict.fromkeys(["ward.csv", "new.csv"], ward()),
+        **dict.fromkeys(_IMAGES, 9),
+        **dict.fromkeys(_TEXTS, "a short letter"),
+        **{name: images if "images" in name else labels for name in _MNIST},
+        "ratings.csv": "userId,movieId,rating,timestamp\n" + "".join(f"{n % 2},{n},3,{n}\n" for n in range(8)),
+        "play.txt": "".join(f"{name}:\n{'to be or not ' * 5}\n\n" for name in "AB"),
+    }
+    x, y = np.zeros((2, 32, 32, 3), np.uint8), np.zeros(2, np.uint8)
+    np.savez(folder / "c.npz", x_train=x, y_train=y, x_test=x, y_test=y)
+    return write(folder, files)
+
+
+def test_every_task_is_covered():
+    assert set(registry.names("task")) == SETTINGS.keys() | WITHOUT_FILES
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", SETTINGS)
+def test_each_file_is_recorded_or_refused_without_the_audit_hook(data, monkeypatch, name):
+    monkeypatch.setattr(DataGate, "_check_open", lambda self, path: None)
+    settings, files, people = SETTINGS[name]
+    settings = {"name": name, **settings}
+    with guard_data(DataRules(data, files=tuple(files))) as gate:
+        train = load(data, settings).train
+        assert gate.count_people(train) == people
+    assert sorted(gate.files) == sorted(str(data / each) for each in files)
+    outside = load(data, settings).train
+    assert torch.equal(train.x, outside.x)
+    assert torch.equal(train.y, outside.y)
+    assert outside.origins is None
+    for file in files:
+        others = ("nothing", *(each for each in files if each != file))
+        with guard_data(DataRules(data, files=others)), pytest.raises(DataRefused, match=r"^`files`"):
+            len(load(data, settings).train)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", SETTINGS)
+def test_a_task_honours_rules_on_columns_or_is_refused(data, name):
+    settings = {"name": name, **SETTINGS[name][0]}
+    with guard_data(DataRules(data, never=("hiv",))) as gate:
+        if name in BY_COLUMNS | WITHOUT_TABLES:
+            assert len(load(data, settings).train)
+            assert gate.withheld == (("hiv",) if name in BY_COLUMNS else ())
+        else:
+            with pytest.raises(DataRefused, match=r"^`never`"):
+                load(data, settings)
+
+
+def _list_calls(folder, word=""):
+    for path in sorted(folder.rglob("*.py")):
+        text = path.read_text()
+        for node in ast.walk(ast.parse(text if word in text else "")):
+            if isinstance(node, ast.Call):
+                yield (
+                    path.relative_to(folder).as_posix(),
+                    getattr(node.func, "attr", getattr(node.func, "id", "")),
+                    node,
+                )
+
+
+@pytest.mark.integration
+def test_only_known_places_open_files_or_list_folders():
+    reading = {"open", "read_bytes", "glob", "rglob", "iterdir", "listdir", "scandir", "walk", "load_file", "safe_open"}
+    reading |= {"read_csv", "read_parquet", "read_excel", "read_json", "scan_csv", "scan_parquet", "load_workbook"}
+    reading |= {"loadtxt", "fromfile", "memmap", "load_dataset", "from_pretrained"}
+    found = {
+        file
+        for file, name, node in _list_calls(ROOT / "tasks")
+        if name in reading or (name == "read_text" and isinstance(node.func, ast.Attribute))
+    }
+    assert {each for each in found if not each.startswith("data_gate/")} == {
+        "readers/__init__.py",  # `open_file`, which asks the gate
+        *("readers/npz.py", "columns/delimited.py", "columns/files.py", "columns/workbooks.py"),  # after `open_file`
+        *("columns/tables.py", "data/labelled_files.py", "images.py"),  # ask the gate for each file
+        *("models/pretrained.py", "language/pretrained_blocks.py"),  # inside `loading`, which asks the gate
+        *("columns/site_files.py", "digits.py", "script.py"),  # read none of a site's data
+    }
+
+
+@pytest.mark.integration
+def test_no_model_may_bring_its_own_code():
+    calls = [
+        (file, node)
+        for file, name, node in _list_calls(ROOT, "pretrained")
+        if name in ("from_pretrained", "from_config")
+    ]
+    assert calls
+    assert [file for file, node in calls if "trust_remote_code=False" not in ast.unparse(node)] == []
