@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,6 +51,14 @@ def plain_environment() -> Iterator[None]:
         for name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy", "no_proxy"):
             changed.delenv(name, raising=False)
             changed.delenv(name.upper(), raising=False)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Sites keep the second copy of their privacy account in a folder of the test, not in the user's."""
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state" / uuid.uuid4().hex))
         yield
 
 

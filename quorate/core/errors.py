@@ -51,6 +51,10 @@ class RunError(QuorateError):
     """A run has stopped: the message names the rank and the step; checkpoints are kept."""
 
 
+class Forbidden(RunError):
+    """A rule forbids what was asked for, so that asking again is of no use."""
+
+
 class Stopped(RunError):
     """A run was stopped from outside, and can be resumed."""
 

@@ -8,7 +8,7 @@ the client's own data; "alone", the same of a model that the client trains local
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from typing import Any, NamedTuple
@@ -80,6 +80,8 @@ class Client:
         held_out: share of a client's samples that is excluded from training, and used to test the client's model.
         participants: the clients' identities in secure aggregation; None: simulated ones.
         replicated: each client has all training data, whatever its shard.
+        withholds_loss: an update says nothing about the training loss.
+        withholds_measures: an update says nothing about the quality of the model that the client has received.
     """
 
     training: Training
@@ -92,6 +94,8 @@ class Client:
     held_out: float = 0.0
     participants: Participants | None = None
     replicated: bool = False
+    withholds_loss: bool = False
+    withholds_measures: bool = False
 
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
@@ -286,6 +290,12 @@ class Client:
             return times * self.settings.epochs * self.samples(task.client, task.shard)
         return dry_run(self._start(task, self.broadcast_templates())).samples
 
+    def plan_work(self, task: ClientTask) -> Sequence[LocalWork]:
+        """Return the local trainings that a training request causes; nothing is computed."""
+        planned = list[LocalWork]()
+        dry_run(self._start(task, self.broadcast_templates()), planned.append)
+        return planned
+
     def coding_seconds(self, request: Request) -> float:
         """Return the seconds of decoding a request, and encoding the reply; see `quorate.exchange.coding_time`.
 
@@ -359,8 +369,10 @@ class Client:
                 dense = update if isinstance(self.uplink.codec, Identity) else materialized(update)
                 messages[name], states[name] = self.uplink.encode(dense, state, at)
             numbers = {"samples": float(self.samples(client, task.shard)), "steps": float(done.steps)}
-            numbers |= {"loss": 0.0 if hides_losses(privacy) else done.loss} | dict(outcome.numbers)
-            numbers |= self._measured(task) if self._measures else {}
+            numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
+                outcome.numbers
+            )
+            numbers |= self._measured(task) if self._measures and not self.withholds_measures else {}
             if self.protected is not None:
                 own = self._participant(client, request.round)
                 messages, numbers = self.protected.protect(messages, numbers, request, own)
@@ -482,12 +494,13 @@ class DryRun(NamedTuple):
     samples: int
 
 
-def dry_run(work: Work) -> DryRun:
-    """Run a client's generator without any training, at next to no cost."""
+def dry_run(work: Work, visit: Callable[[LocalWork], None] = lambda planned: None) -> DryRun:
+    """Run a client's generator without any training, at next to no cost; `visit` receives each local training."""
     steps = samples = 0
     try:
         planned = next(work)
         while True:
+            visit(planned)
             steps, samples = steps + len(planned.sizes), samples + planned.samples
             planned = work.send(Trained(LazyUpdate.of(UnchangedParameters(planned.start), 0), 0.0, len(planned.sizes)))
     except StopIteration as stop:

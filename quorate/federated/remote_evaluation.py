@@ -20,6 +20,8 @@ from quorate.federated.comparison import FILE, ClientMeasurements, Values, parti
 from quorate.federated.round_log import read_rounds
 
 _NAMES = ("loss", "accuracy")
+WITHHELD = "withheld"
+"""The number of a reply by which a client says that its rules keep its measure at home."""
 POOLED = "pooled data: not available in a real federation; simulate the recipe to compare"
 
 
@@ -92,7 +94,7 @@ async def _collect_metrics(
     def take(reply: Reply) -> None:
         value = reply.numbers.get("value")
         if value is None:
-            missing[reply.client] = "it has no test data"
+            missing[reply.client] = "its rules withhold it" if reply.numbers.get(WITHHELD) else "it has no test data"
         elif reply.numbers.get("rises", rises) != rises:
             missing[reply.client] = (
                 f"it has measured its {_NAMES[not rises]}, not its {_NAMES[rises]}: compare its targets"

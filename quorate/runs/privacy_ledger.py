@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from secrets import token_hex
 from tempfile import TemporaryDirectory
@@ -23,6 +23,18 @@ from quorate.runs.run_folder import is_over as is_over
 LEDGER = "privacy.jsonl"
 _RUN = "privacy_run"  # in `run.json`: the run's name in the ledger
 _LIMIT = run_folder.SPENT_BUDGET  # in `run.json`: the limit that has ended the run
+Charged = Callable[[Sequence[Charge]], None]
+
+
+@dataclass(kw_only=True)
+class _ReportingBudget(Budget):
+    """A budget that passes on what it has been charged."""
+
+    charged: Charged
+
+    def charge(self, round: int, draw: int, charges: Sequence[Charge]) -> None:
+        super().charge(round, draw, charges)
+        self.charged(charges)
 
 
 def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
@@ -91,12 +103,15 @@ def with_trial_budget(exchange: Exchange, recipe: Recipe) -> Iterator[tuple[Exch
 
 
 @contextmanager
-def with_own_budget(exchange: Exchange, recipe: Recipe, number: int, home: Path) -> Iterator[Exchange]:
+def with_own_budget(
+    exchange: Exchange, recipe: Recipe, number: int, home: Path, charged: Charged = lambda charges: None
+) -> Iterator[Exchange]:
     """Open the ledger of a real client, if it adds noise itself: then it need not trust the server's.
 
     Args:
         number: the client's.
         home: its folder.
+        charged: is called with each charge that the ledger has accepted.
     """
     privacy = privacy_of(exchange)
     if privacy is None or not (hides_losses(privacy) or privacy.settings.example_noise_multiplier):
@@ -104,7 +119,10 @@ def with_own_budget(exchange: Exchange, recipe: Recipe, number: int, home: Path)
         return
     home.mkdir(parents=True, exist_ok=True)
     with Ledger(home / LEDGER) as ledger:
-        budget = _budget(recipe, ledger, "client", [str(number)], repeatable=False)
+        settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
+        budget = _ReportingBudget(
+            ledger, "client", [str(number)], rounds, settings.delta, settings.max_epsilon, False, charged=charged
+        )
         yield replace(exchange, privacy=replace(privacy, own_budget=budget))
 
 

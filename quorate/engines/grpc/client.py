@@ -19,7 +19,7 @@ import grpc
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import Forbidden, QuorateError, RunError
 from quorate.core.hours import Hours
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
@@ -349,13 +349,13 @@ class FederationClient:
         if final:
             self._problem = error
         with suppress(ServerUnreachable):
-            await self._send(Failed(id=id, why=error.problem[:2000]))
+            await self._send(Failed(id=id, why=self._runtime.explain(error)[:2000]))
             if final:
                 await self._end(error)
 
     async def _end(self, error: QuorateError) -> None:
         """Inform the server why this client ends; the server then closes the stream."""
-        await self._send(Failed(id=NO_REQUEST, why=error.problem[:2000]))
+        await self._send(Failed(id=NO_REQUEST, why=self._runtime.explain(error)[:2000]))
         self._ended = True
         if self._call is not None:
             await self._call.done_writing()
@@ -415,4 +415,6 @@ def _may_pass(error: Exception) -> bool:
     """Return whether the next request may succeed: the cause lies in this machine's state, or in the server's model."""
     if not isinstance(error, QuorateError):
         return isinstance(error, _MAY_PASS)
+    if isinstance(error, Forbidden):
+        return False
     return error.__cause__ is None or isinstance(error.__cause__, _MAY_PASS)

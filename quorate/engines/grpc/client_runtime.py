@@ -32,7 +32,8 @@ class ClientRuntime:
         enter: is called with the folder of the client's state in a run, before each request of this run.
         accepted: is called with the numbers of each update that the server has accepted.
         compare: returns how the client's data differ from those that a description is of.
-        sends: is called with each reply before it is sent.
+        sends: is called with each reply before it is stored, and so before it can be sent.
+        explain: returns what the server may learn about an error.
     """
 
     handle: Callable[[Tree, Request], tuple[Tree, InMemoryReply]]
@@ -44,6 +45,7 @@ class ClientRuntime:
     accepted: Callable[[Mapping[str, float]], None] = lambda numbers: None
     compare: Compare = lambda others: ()
     sends: Callable[[ReplyHeader], None] = lambda reply: None
+    explain: Callable[[QuorateError], str] = lambda error: error.problem
 
 
 def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: Request, chunk: int) -> ReplyHeader:
@@ -70,8 +72,8 @@ def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: 
         start=0,
     )
     commitment = accepted_reply(reply, sorted(reply.messages)).model_dump_json() if request.kind == "train" else None
-    store.save_reply(header, blob, next_memory, commitment)
     runtime.sends(header)
+    store.save_reply(header, blob, next_memory, commitment)
     return header
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import locks
-from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.errors import Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
@@ -37,6 +37,7 @@ from quorate.runs.federation.agreement import (
 )
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agreed, is_settled
+from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.handshake import (
     Log,
     log_to_stderr,
@@ -127,6 +128,7 @@ async def run_client(
     log: Log = log_to_stderr,
     saves_model: bool = True,
     sends: Sends = lambda reply: None,
+    gate: ExitGate = OPEN_GATE,
 ) -> dict[str, float | None]:
     """Run a client until the federation's run is finished.
 
@@ -139,6 +141,7 @@ async def run_client(
         log: is called with each event, as a line of text.
         saves_model: keep the trained model in `home`, too.
         sends: is called with each reply before it is sent; see `COUNTS`.
+        gate: decides what leaves the client.
 
     Returns:
         The measures of the final model.
@@ -153,7 +156,8 @@ async def run_client(
         def sends_counts(reply: ReplyHeader) -> None:
             sends(reply.model_copy(update={"what": COUNTS}) if reply.what == "train" else reply)
 
-        recipe = await agreed(partial(run_client, sends=sends_counts), recipe, identity, home, data, log, give_up)
+        run_short = partial(run_client, sends=sends_counts, gate=gate)
+        recipe = await agreed(run_short, recipe, identity, home, data, log, give_up, gate)
     if part is None:
         training, number = training_of(recipe, data), 0
         training.task.train.require_all()
@@ -174,6 +178,7 @@ async def run_client(
         data=data,
         compares=part is None,
         sends=sends,
+        gate=gate,
     )
 
 
@@ -197,6 +202,7 @@ async def run_with_task(
     data: Path | None = None,
     compares: bool = False,
     sends: Sends = lambda reply: None,
+    gate: ExitGate = OPEN_GATE,
 ) -> dict[str, float | None]:
     """Run a client whose task is loaded, which several clients of a process may share; see `run_client`.
 
@@ -208,12 +214,14 @@ async def run_with_task(
         data: the folder of data sets, which the model's folder names.
         compares: the data are not the server's, so that the client compares them before it takes part.
         sends: is called with each reply before it is sent.
+        gate: decides what leaves the client.
     """
     shard = training.shards[part]
     secrets = secrets_of(recipe, home, identity)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
     clients = client_of(recipe.program, training, exchange, recipe.workers, participants)
+    clients = gate.admit(recipe, clients, identity.number, shard)
 
     folders = list[Path]()
 
@@ -225,7 +233,7 @@ async def run_with_task(
     @with_last_round(clients.algorithm, log)
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         with computing():
-            done = charged(ClientTask(identity.number, memory, request, shard))
+            done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
             if saves_model and request.kind == "evaluate":
                 try:
                     where = save_model(folders[-1], recipe, clients, identity.number, data, memory, request)
@@ -241,13 +249,12 @@ async def run_with_task(
     known = known | protection_of(clients)
     problem = _too_few(samples, recipe) or _not_finite(training, shard)
     facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **columns_of(training.task), **known}
-    runtime = ClientRuntime(
-        handle, request_limits(clients), configuration(recipe), facts, problem, enter, accepted, compare, sends
-    )
+    limits, hashes = request_limits(clients), configuration(recipe)
+    runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)
     if secrets is not None:
         facts[IDENTITY] = identity_fact(secrets.signer.public)
         log(f"this client's public key is {secrets.signer.public.hex()}; `members` in [privacy] may list it")
-    with with_own_budget(exchange, recipe, identity.number, home) as accounted:
+    with with_own_budget(exchange, recipe, identity.number, home, gate.note_noise) as accounted:
         charged = clients if accounted is exchange else replace(clients, uplink=accounted)
         return await FederationClient(identity, runtime, home, recipe.federation, log).run(give_up)
 
@@ -270,7 +277,7 @@ def _too_few(samples: int, recipe: Recipe) -> QuorateError | None:
     least = least_samples(recipe.program.keywords.get("require"))
     if samples >= least:
         return None
-    return RunError(
+    return Forbidden(
         f"this client has {samples} of at least {least:g} samples to train on: of fewer, an update may reveal them",
         "lower `require = {samples = ...}` in [program] for all, if that is acceptable",
     )

@@ -29,6 +29,7 @@ from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import charges, deviation, told
 from quorate.runs.privacy_ledger import LEDGER, charge_before, path_of
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -100,6 +101,11 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
         )
         whole["privacy"] = {**kept, "value_range": LARGEST}
     return resolve(whole, f"{recipe.name}-columns", recipe.folder)
+
+
+def is_counting(recipe: Recipe) -> bool:
+    """Return whether a recipe is that of a short run which counts rows."""
+    return recipe.tables["task"]["name"] in (_COUNTS, _NOISY_COUNTS)
 
 
 def settled_of(recipe: Recipe) -> dict[str, Any]:
@@ -270,6 +276,7 @@ async def agreed(
     data: Path | None,
     log: Log,
     give_up: float | None,
+    gate: ExitGate = OPEN_GATE,
 ) -> Recipe:
     """Settle the task with the others, as a client, and return the recipe.
 
@@ -277,6 +284,7 @@ async def agreed(
         run: runs a recipe as `quorate.runs.federation.client.run_client` does.
         home: the client's folder.
         give_up: seconds without an answer after which to stop; None: never.
+        gate: decides what leaves the client.
 
     Raises:
         QuorateError: if this client's data can't be read, or don't fit those of the others.
@@ -287,11 +295,13 @@ async def agreed(
     def charge() -> None:
         """Charge this client for a release of counts."""
         number = [str(identity.number)]
-        charge_before(recipe, home / LEDGER, number, charges(recipe, number, 1))
+        charge_before(recipe, home / LEDGER, number, cost := charges(recipe, number, 1))
+        gate.note_noise(cost)
 
     columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
     charge()
-    own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in told(recipe, columns, target))
+    shared = gate.release_columns(columns, told(recipe, columns, target))
+    own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     last, counted, left_out, log_once = time.monotonic(), None, "", [log]
     while True:

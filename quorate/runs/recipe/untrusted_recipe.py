@@ -13,6 +13,13 @@ from quorate.core.files import parsed_toml
 from quorate.runs.recipe.builders import WEIGHTS
 
 _HINT = "if you trust it, ask for the recipe and its files, and add --recipe FILE"
+_TEXTS = (
+    *("federation.purpose", "federation.hours", "task.features", "task.categories", "task.sheet", "task.separator"),
+    *("task.target", "task.column", "task.columns", "task.path", "task.owner", "task.label", "task.key", "task.text"),
+)
+"""Settings whose strings, with all below them, are only compared or shown: they name neither code nor files."""
+_PATHS = tuple(f"task.{key}" for key in ("file", "folder", "test_file", "test_folder"))
+"""Settings that name data files, and never code."""
 
 
 def require_harmless(text: str) -> None:
@@ -49,25 +56,27 @@ def require_harmless(text: str) -> None:
 
 
 def own_code(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield place and value of each `module:part` or `file.py:part` in a recipe, whatever the setting."""
-    return ((place, value) for place, value in _strings("", whole) if ":" in value)
+    """Yield place and value of each `module:part` or `file.py:part` in any setting that is not plain text."""
+    return ((place, value) for place, value in _strings("", whole, (*_TEXTS, *_PATHS)) if ":" in value)
 
 
 def files_outside(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield place and value of each path in a recipe that leads outside the data folder."""
-    return ((place, value) for place, value in _strings("", whole) if _leads_outside(value))
+    return ((place, value) for place, value in _strings("", whole, _TEXTS) if _leads_outside(value))
 
 
-def _strings(place: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Return all strings in a value of TOML, each with its place."""
+def _strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield all strings in a value of TOML, each with its place, except those at or below the skipped places."""
+    if place in skipped:
+        return
     if isinstance(value, str):
         yield place, value
     elif isinstance(value, Mapping):
         for key, each in value.items():
-            yield from _strings(f"{place}.{key}" if place else str(key), each)
+            yield from _strings(f"{place}.{key}" if place else str(key), each, skipped)
     elif isinstance(value, list):
         for each in value:
-            yield from _strings(place, each)
+            yield from _strings(place, each, skipped)
 
 
 def _leads_outside(text: str) -> bool:

@@ -13,13 +13,14 @@ from quorate.core.errors import QuorateError
 from quorate.core.files import parsed_toml
 from quorate.core.jsonl import read_lines
 from quorate.core.settings import PrivacySettings, checked
+from quorate.sites.site.exit_gate import SECURE_AGGREGATION
 from quorate.sites.site.site import Site, Training
 
 AUDIT = "audit"
 """Folder in that of a run, in which `quorate audit` leaves what it has measured for the report."""
 _PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
-_WITHOUT_DATA = ("keys", "shares", "survivors")  # kinds of messages that don't depend on a site's data
+_WITHOUT_DATA = ("keys", "shares", "survivors", "members")  # kinds of messages that don't depend on a site's data
 _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit
 
 
@@ -101,6 +102,27 @@ class Processing:
     def has_sent_updates(self) -> bool:
         """Whether something has left the site that the training has learnt from its data."""
         return any(each.get("kind") not in _WITHOUT_DATA for each in self.messages)
+
+    @property
+    def updates(self) -> list[Mapping[str, Any]]:
+        """The updates of the model that have left the site."""
+        return [each for each in self.messages if each.get("kind") == "train"]
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the exit gate has recorded what protects each message; version 0.3 had none."""
+        return all("protection" in each for each in self.messages)
+
+    def count_protected(self, protection: str) -> int:
+        """Return the number of updates that had a protection; see `quorate.sites.site.exit_gate`."""
+        return sum(protection in each.get("protection", ()) for each in self.updates)
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether secure aggregation has hidden all updates from the server."""
+        if self.is_recorded and self.updates:
+            return self.count_protected(SECURE_AGGREGATION) == len(self.updates)
+        return self.privacy is not None and bool(self.privacy.secure_aggregation)
 
     @property
     def folder(self) -> Path | None:

@@ -61,11 +61,15 @@ def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
     """Return all messages that have left the site as CSV."""
     text = io.StringIO()
     file = csv.writer(text, lineterminator="\n")
-    file.writerow(["time", "training", "round", "kind", "bytes", "sha256", "numbers"])
+    recorded = any("protection" in each for found in chosen for each in found.messages)  # not by version 0.3
+    file.writerow(
+        ["time", "training", "round", "kind", "bytes", "sha256", "numbers", *["people", "protection"] * recorded]
+    )
     for found in chosen:
         for each in found.messages:
             if year is None or is_of(each, year):
                 facts = (str(each.get(key, "")) for key in ("round", "kind", "bytes", "sha256"))
                 numbers = " ".join(f"{name}={value}" for name, value in each.get("numbers", {}).items())
-                file.writerow(map(as_text, (str(each.get("time", "")), found.training.name, *facts, numbers)))
+                gate = [str(each.get("people") or ""), ", ".join(each.get("protection", ()))] * recorded
+                file.writerow(map(as_text, (str(each.get("time", "")), found.training.name, *facts, numbers, *gate)))
     return text.getvalue()

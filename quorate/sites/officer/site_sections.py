@@ -13,6 +13,7 @@ from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell
 from quorate.sites.officer.processing import Processing, bytes_of, unrecorded_runs
 from quorate.sites.site import rules as rule_files
+from quorate.sites.site.account import compute_spent
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Site
 
@@ -33,11 +34,22 @@ _SAID = {
 _KEYS = "Keys: random numbers for secure aggregation"
 _KINDS = {
     "train": "Update: what the model has learnt from this site's data",
+    "columns": "Columns: their names, and the values of a column with few different ones that several people have",
     "counts": "Counts: how many rows have which values, so that all sites read their columns alike",
     "evaluate": "Quality: how well the model fits this site's data",
     "alone": "Comparison: how well a model fits that this site has trained alone",
-    **dict.fromkeys(("keys", "shares", "survivors", "sum"), _KEYS),
+    **dict.fromkeys(("keys", "shares", "survivors", "sum", "members"), _KEYS),
 }
+_NUMBERS = {
+    "samples": "number of rows",
+    "steps": "number of training steps",
+    "loss": "mean error in the training",
+    "weight": "share of this site in the sum",
+    "value": "accuracy or mean error on test rows",
+    "rises": "",
+    "withheld": "a note that the result stays here",
+}
+"""What the numbers beside a message mean; "": nothing about the data."""
 _TOTAL = "Total"
 
 
@@ -76,6 +88,7 @@ class Subject:
         sent = self.site.home / "sent.jsonl"
         if sent.exists() and (lost := len(sent.read_bytes().splitlines()) - len(self.site.sent())) > 0:
             texts.append(f"The list of sent messages is incomplete: {sent} has {page.number(lost, 'damaged line')}.")
+        texts += [f"The record of a training is damaged, and left out: {each}." for each in self.site.list_damaged()]
         return page.warning(" ".join(texts)) if texts else ""
 
     def responsibility(self, purpose: str = "") -> str:
@@ -89,17 +102,33 @@ class Subject:
         return page.section("Responsibility and purpose", page.table((), [*first, *rows], "facts"))
 
     def limits(self) -> str:
-        """Return how much of the site's limits its trainings may have spent."""
-        spent, rules = self.site.spent(), self.rules
+        """Return how much of the site's limits is spent, by its own account."""
+        try:
+            entries, rules = self.site.account().values(), self.rules
+        except QuorateError as error:
+            return page.warning(page.plain(error.problem))
+        delta = self.site.setup.delta if rules is None else rules.delta
+        spent = compute_spent(entries, delta)
         limits = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
-        names = ("All trainings so far", "Growth in the last 365 days")
+        names = ("All trainings so far", "The last 365 days")
         rows = [
             (name, units.plain(used) if used else "none counted", "none" if limit is None else units.plain(limit))
             for name, used, limit in zip(names, (spent.total, spent.year), limits, strict=True)
         ]
-        without = dict.fromkeys(each.name for each in self.site.trainings() if each.started and each.epsilon is None)
-        note = f"Not contained, since nothing limits their epsilon: {', '.join(without)}." if without else ""
-        return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(note)
+        charged = {each.training for each in entries}
+        without = dict.fromkeys(each.name for each in self.site.trainings() if each.started and each.id not in charged)
+        notes = [f"This site has counted these figures itself, at a delta of {delta:g}."] if charged else []
+        notes += [f"Not contained, since nothing limits their epsilon: {', '.join(without)}."] if without else []
+        return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(" ".join(notes))
+
+    def compute_epsilon(self, training: str) -> float | None:
+        """Return the epsilon of one training alone, by the site's account; None if that holds nothing of it."""
+        try:
+            entries = [each for each in self.site.account().values() if each.training == training]
+        except QuorateError:
+            return None
+        delta = self.site.setup.delta if self.rules is None else self.rules.delta
+        return compute_spent(entries, delta).total if entries else None
 
     def unrecorded(self, note: str) -> str:
         """Return the folders of trainings of which nothing else is known; "" if there are none."""
@@ -150,7 +179,8 @@ def kind_of(message: Mapping[str, Any]) -> str:
 
 def _amounts(what: str, messages: Sequence[Mapping[str, Any]]) -> tuple[Cell, ...]:
     times = sorted(str(each.get("time", "")) for each in messages)
-    named = dict.fromkeys(name for each in messages for name, value in each.get("numbers", {}).items() if value)
+    names = (name for each in messages for name, value in each.get("numbers", {}).items() if value)
+    named = dict.fromkeys(filter(None, (_NUMBERS.get(name, name) for name in names)))
     beside = f"\nwith these numbers: {', '.join(named)}" if named and what != _TOTAL else ""
     size = units.size(bytes_of(messages)) if bytes_of(messages) else "only numbers"
     return what + beside, units.count(len(messages)), size, page.period(times[0], times[-1])

@@ -8,12 +8,13 @@ from markupsafe import Markup
 
 from quorate.core import units
 from quorate.core.files import typed
-from quorate.core.settings import PrivacySettings
 from quorate.runs.federation.expected_privacy import strength
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, kind_of, kinds, who_refused
+from quorate.sites.site.costs import server_adds_noise
+from quorate.sites.site.exit_gate import OWN_NOISE, SERVER_NOISE
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _LISTED = 100  # messages that are printed; the file beside the page holds all
@@ -60,7 +61,7 @@ def _outcome(found: Processing) -> str:
     )
     ends = {
         "ended": f"It has ended{': ' if training.why else ''}{training.why}.",
-        "failed": f"This site's part failed: {page.plain(training.why)}. {sent}",
+        "failed": f"This site's part failed: {page.plain(training.details or training.why)}. {sent}",
         "cancelled": "Later, the server has cancelled it.",
         "refused": f"Later, it was stopped here: {page.plain(training.why)}.",
     }
@@ -86,12 +87,23 @@ def _data(found: Processing) -> str:
     people = "not counted: the rules name no column that tells people apart (person)"
     rows = [
         ("Kind of task", training.task),
-        ("Rows", units.count(training.rows)),
+        ("Rows that were trained on", units.count(training.rows)),
         ("People", people if training.people is None else units.count(training.people)),
         ("Columns", ", ".join(training.columns) or "none: the data are no table"),
     ]
+    counted = [each["people"] for each in found.messages if each.get("people")]
+    if counted:
+        rows.insert(
+            3, (f"Fewest {'rows' if training.people is None else 'people'} behind a message", units.count(min(counted)))
+        )
+    rows += [("Columns that were held back", ", ".join(training.withheld))] if training.withheld else []
+    rows += [("Pretrained model", each) for each in training.models]
     rows += [("File", f"{name}\nfingerprint: {digest or 'not computed'}") for name, digest in training.files.items()]
-    note = f"Rows and people were counted when the training was accepted ({page.day_and_time(training.decided)})."
+    note = "This was recorded when the data were read. Rows that only test the model are not among those trained on."
+    if not training.accounted:
+        note = (
+            f"All rows and people were counted when the training was accepted ({page.day_and_time(training.decided)})."
+        )
     return page.section("Data that were used", page.table((), rows, "facts"), page.paragraph(note))
 
 
@@ -101,7 +113,7 @@ def _left(found: Processing, reference: str) -> str:
     if found.training.task == "table":
         told += "; which columns it has, and which of them differ from those of others"
         if not _has_features(found):
-            told += "; of columns with few different values, those that at least five rows have"
+            told += "; of columns with few different values, those that at least five people have"
     return page.section(
         "What left this site",
         kinds(found.messages),
@@ -123,10 +135,10 @@ def _readers(found: Processing) -> str:
 
 def _protection(subject: Subject, found: Processing) -> str:
     training = found.training
-    decided = "the site's rules" if training.decided_by in ("", "rules") else training.decided_by
+    decided = training.approver or "the site's rules"
     rows = [
         ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
-        *_of_updates(found.privacy),
+        *_of_updates(found, subject.compute_epsilon(training.id)),
         ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
         ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
     ]
@@ -140,41 +152,41 @@ def _protection(subject: Subject, found: Processing) -> str:
     )
 
 
-def _of_updates(privacy: PrivacySettings | None) -> Iterator[tuple[str, str]]:
-    """Yield the measures that a recipe sets."""
+def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str, str]]:
+    """Yield what has protected the updates, as the exit gate has recorded it; of version 0.3, what the recipe says."""
+    privacy = found.privacy
     if privacy is None:
         yield "Protection of updates", "unknown: the recipe of this training can't be read"
         return
     yield (
         "Secure aggregation",
         f"Yes. The server can read only the sum of the updates of at least {privacy.min_clients} sites."
-        if privacy.secure_aggregation
+        if found.is_masked
         else "No. The server could read this site's updates, and may have reconstructed data from them.",
     )
+    by_server = server_adds_noise(privacy)
+    by_site = bool(privacy.example_noise_multiplier or (privacy.noise_multiplier and not by_server))
+    if found.is_recorded and found.updates:
+        by_site, by_server = (found.count_protected(each) > 0 for each in (OWN_NOISE, SERVER_NOISE))
     noisy = []
-    if privacy.example_noise_multiplier:
-        noisy.append("This site has mixed noise into what it learnt from each row.")
-    if privacy.noise_multiplier:
-        local = privacy.noise in ("local", "distributed")
-        noisy.append(
-            "This site has mixed noise into its updates."
-            if local
-            else "The server adds noise to the sum of the updates: it has to be trusted with that."
-        )
-    yield (
-        "Differential privacy",
-        " ".join([*noisy, _promise(privacy)])
-        if noisy
-        else ("No. Nothing limits what the model may reveal about a single row."),
-    )
+    if by_site:
+        what = "what it learnt from each row" if privacy.example_noise_multiplier else "its updates"
+        noisy.append(f"This site has mixed noise into {what}.")
+    if by_server:
+        noisy.append("The server adds noise to the sum of the updates: it has to be trusted with that.")
+    if noisy and epsilon is not None:
+        noisy.append(f"Epsilon is at most {epsilon:.3g}: {strength(epsilon).partition(';')[0]}.")
+        noisy.append(_name_unit(found, bool(privacy.example_noise_multiplier)))
+    yield "Differential privacy", " ".join(noisy) or "No. Nothing limits what the model may reveal about a single row."
 
 
-def _promise(privacy: PrivacySettings) -> str:
-    if privacy.max_epsilon is None:
-        return "No limit was set for epsilon."
-    worth = strength(privacy.max_epsilon).partition(";")[0]
-    of_rows = " For a person with several rows, it is larger." if not privacy.noise_multiplier else ""
-    return f"Epsilon is at most {privacy.max_epsilon:g}: {worth}.{of_rows}"
+def _name_unit(found: Processing, of_examples: bool) -> str:
+    """Return what an epsilon is about."""
+    if not of_examples:
+        return "It holds for this site's data as a whole, compared with leaving them out."
+    if found.training.people is not None and found.training.accounted:
+        return "It holds for each person, with all of this person's rows."
+    return "It holds for each row. For a person with several rows, it is larger."
 
 
 def _measured(data: str, found: Processing) -> Iterator[str]:

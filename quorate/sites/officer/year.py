@@ -40,7 +40,7 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
         subject.responsibility(),
         page.section("Trainings that used this site's data", *_register(subject, took_part)),
         page.section("Trainings that did not use this site's data", _others(others)),
-        page.section("Epsilon by month", _by_month(took_part, year), subject.limits()),
+        page.section("Epsilon by month", _by_month(subject, took_part, year), subject.limits()),
         page.section("What left this site", kinds(messages), page.paragraph(reference if messages else "")),
     ]
     return page.page(f"Register of trainings in {year}", f"Records of processing at {subject.name}", parts)
@@ -55,24 +55,23 @@ def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
     unique = [each.training.name if names[each.training.name] == 1 else each.training.id for each in took_part]
     command = f"quorate federation report {typed(subject.site.home.absolute())} --training"
     return [
-        page.table(heads, [_row(each) for each in took_part], "small"),
+        page.table(heads, [_row(each, subject.compute_epsilon(each.training.id)) for each in took_part], "small"),
         page.paragraph("These commands write a page with the details of each training:"),
         page.commands([f"{command} {typed(each)}" for each in unique]),
         subject.unrecorded(_UNRECORDED),
     ]
 
 
-def _row(found: Processing) -> tuple[Cell, ...]:
+def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
     training = found.training
     people = "" if training.people is None else f", {number(training.people, 'person')}"
-    secure = found.privacy is not None and bool(found.privacy.secure_aggregation)
     return (
         f"{training.name}\npurpose: {training.purpose or 'none is stated'}",
         page.period(training.started, found.end),
         f"{units.count(training.rows)} rows{people}\n{', '.join(training.columns)}",
-        "only the sum of all sites" if secure else "what this site has learnt",
+        "only the sum of all sites" if found.is_masked else "what this site has learnt",
         f"{number(len(found.messages), 'message')}, {units.size(bytes_of(found.messages))}",
-        "no limit" if training.epsilon is None else f"{training.epsilon:g}",
+        "no limit" if epsilon is None else f"{epsilon:.3g}",
         training.state if found.end else "goes on",
     )
 
@@ -98,11 +97,11 @@ def _why(found: Processing) -> str:
     return "The server has cancelled it." if training.state == "cancelled" else "It has not begun yet."
 
 
-def _by_month(took_part: Sequence[Processing], year: int) -> str:
+def _by_month(subject: Subject, took_part: Sequence[Processing], year: int) -> str:
     months = {f"{datetime(year, month, 1):%B}": 0.0 for month in range(1, 13)}
     for each in took_part:
         start = moment(each.training.started)
         if start is not None and start.year == year:
-            months[f"{start:%B}"] = max(months[f"{start:%B}"], each.training.epsilon or 0.0)
-    note = "The limit up to which trainings that began in a month may have spent epsilon, earlier ones included."
+            months[f"{start:%B}"] = max(months[f"{start:%B}"], subject.compute_epsilon(each.training.id) or 0.0)
+    note = "The largest epsilon of a single training that began in a month. The table has that of all together."
     return (page.bars(months) if any(months.values()) else "") + page.paragraph(note)

@@ -26,6 +26,7 @@ from quorate.sites.site.site import HAS_SENT, Site, Training
 _TRAININGS, _REPLIES, _EVENTS = 50, 50, 15  # that are shown
 _NEARLY = 0.9  # of a limit of epsilon
 KINDS = {
+    "columns": "names of columns and of frequent categories, before the training",
     COUNTS: "numbers of rows by column, before the training",
     "train": "update of the model",
     "evaluate": "how well the model fits this site's data",
@@ -110,8 +111,12 @@ class _View:
             rules = rule_files.load(self.rules)
         except QuorateError as error:
             invalid = error.problem
-        budgets = self._budgets(rules)
-        alerts = list(dict.fromkeys(self._alerts(trainings, problems, invalid, budgets)))
+        try:
+            budgets, unknown = self._budgets(rules), []
+        except QuorateError as error:
+            budgets, unknown = [], [f"No training can begin here: {error.problem}; {error.hint}."]
+        alerts = list(dict.fromkeys([*unknown, *self._alerts(trainings, problems, invalid, budgets)]))
+        charged = set() if unknown else {each.training for each in self.site.account().values()}
         asked = [each for each in trainings if each.state == "asked"][::-1]
         title = f"{identity.name} in {identity.federation}"
         return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.rendered(
@@ -125,7 +130,9 @@ class _View:
             trainings=trainings[:_TRAININGS],
             totals=self.totals,
             nothing=Sent(),
-            unbounded=sum(each.epsilon is None and each.state in HAS_SENT for each in trainings),
+            unbounded=sum(
+                each.epsilon is None and each.id not in charged and each.state in HAS_SENT for each in trainings
+            ),
             replies=[each | {"training": names.get(each["training"], each["training"])} for each in replies],
             kinds=KINDS,
             budgets=budgets,
@@ -163,13 +170,13 @@ class _View:
     ) -> Iterator[str]:
         """Yield what needs attention, the most urgent first."""
         if invalid:
-            yield f"The rules are not valid, so no further training begins here: {invalid}"
+            yield f"The rules are not valid, so no training runs here: {invalid}"
         if not self.connected():
             where = ", ".join(self.identity.addresses)
             yield f"The server does not answer at {where}. This site tries again by itself; its data are safe."
         for each in trainings:
             if each.state == "failed" and is_recent(each.ended):
-                yield f"This site's part in {each.name} has failed: {each.why}"
+                yield f"This site's part in {each.name} has failed: {each.details or each.why}"
         yield from just_now(problems, {each.name: each.started for each in trainings if each.state == "training"})
         for budget in budgets:
             if budget.limit is not None and budget.spent >= _NEARLY * budget.limit:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import ExitStack, suppress
-from datetime import date
+from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from quorate.core import locks
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.files import typed, write_atomically
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
@@ -22,8 +24,10 @@ from quorate.runs.federation.home import private_home
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
+from quorate.sites.site.account import FILE as ACCOUNT
+from quorate.sites.site.account import locate_copy, merge
 from quorate.sites.site.processes import Processes
-from quorate.sites.site.rules import Rules
+from quorate.sites.site.rules import DELTA, Rules
 from quorate.sites.site.site import Setup, Site, Training, now
 from quorate.sites.site.work import Place
 
@@ -64,6 +68,8 @@ class Attendant:
         self._open: dict[str, bool] = {}  # by the id of each training that waits or runs: whether it runs
         self._reasons = dict[str, str]()  # why trainings are over
         self._checked = dict[str, float]()  # when it was last decided about a training, by the loop's clock
+        self._allowed = dict[str, Rules]()  # under which a training and its data were accepted, since this start
+        self._asked = dict[str, Rules]()  # under which a person was asked, since this start
         self._failures = dict[str, int]()
         self._changed = asyncio.Event()
         self._processes = Processes(work.__name__, *_PRELOADED)
@@ -94,6 +100,7 @@ class Attendant:
                 )
             self.site.show_life()
             self._note_setup()
+            self._check_home()
             try:
                 await while_renewing(self._attend(), self._identity, FederationSettings(), self._log)
             finally:
@@ -120,8 +127,35 @@ class Attendant:
                 server=identity.addresses,
                 data=str(data),
                 rules=str(rules),
+                delta=DELTA if self._rules is None else self._rules.delta,
             )
         )
+
+    def _check_home(self) -> None:
+        """Bring the copies of the privacy account up to date, and report what is damaged."""
+        for path in self.site.list_damaged():
+            self._log(Problem(f"`{path}` is damaged: reports lack this training, unless the server offers it again"))
+        copy = locate_copy(self._identity.ca, self._identity.name)
+        try:
+            copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            TemporaryFile(dir=copy.parent).close()
+            self._place = replace(self._place, account_copy=copy)
+        except OSError as error:
+            self._log(
+                Problem(
+                    f"no copy of the privacy account can be kept in `{copy.parent}` ({error.strerror}), so only the"
+                    " server's copy completes a restored home; set XDG_STATE_HOME to a folder that can be written"
+                )
+            )
+        try:
+            before = self.site.account() if (self.site.home / ACCOUNT).exists() else {}
+        except QuorateError:
+            before = {}
+        try:
+            if self._place.open_account().read() != merge(before, self.site.rebuild_account()):
+                self._log(Problem(f"the privacy account in the home was older than its copy `{copy}`; it is completed"))
+        except QuorateError as error:
+            self._log(Problem(f"no training can begin here: {error.problem}; {error.hint}"))
 
     def _read_rules(self) -> Rules | None:
         """Return the site's rules as they are now; None while their file is not valid.
@@ -134,10 +168,12 @@ class Attendant:
             if changed == self._rules_time:
                 return self._rules
         try:
+            changed = self._rules_path.stat().st_mtime if self._rules_path.exists() else 0.0  # before it is read
             before, self._rules = self._rules, rule_files.load(self._rules_path)
-            self._rules_time = self._rules_path.stat().st_mtime
-            if before is not None and before != self._rules:
-                self._log("the rules have changed; they hold for each training that has not begun here")
+            is_first, self._rules_time = not self._rules_time, changed
+            if not is_first and before != self._rules:
+                self._log("the rules have changed; they hold from now on, also for a training that runs")
+                self._note_setup()
                 self._decide_anew()
         except QuorateError as error:
             if not self._rules_time:
@@ -145,7 +181,7 @@ class Attendant:
             with suppress(FileNotFoundError):
                 self._rules_time = self._rules_path.stat().st_mtime
             if self._rules is not None:
-                self._log(Problem(f"no further training begins here until the rules are valid: {error.problem}"))
+                self._log(Problem(f"no training runs here until the rules are valid: {error.problem}"))
             self._rules = None
         return self._rules
 
@@ -153,7 +189,7 @@ class Attendant:
         for id in self._open:
             training = self.site.load(id)
             if training is not None and (training.state in ("asked", "accepted") or training.can_be_checked_again):
-                training.state = "offered"
+                training.approved_by, training.state = training.approver, "offered"
                 self.site.save(training)
 
     # The connection
@@ -198,7 +234,7 @@ class Attendant:
         decided = {
             id: Decision.model_validate({"state": each.state, "why": each.why})
             for id, each in found.items()
-            if each.state not in ("offered", "cancelled")
+            if each.state not in ("offered", "cancelled") and (each.state != "accepted" or id in self._allowed)
         }
         return Report(seen=seen, known=tuple(found), decisions=decided, quorate=VERSION)
 
@@ -208,8 +244,8 @@ class Attendant:
         for offer in notice.trainings:
             training = self.site.load(offer.id)
             if training is None and offer.recipe:
-                self.site.recipe(offer.id).write_text(offer.recipe, encoding="utf-8")
-                training = Training(id=offer.id, name=offer.name, offered=now())
+                write_atomically(self.site.recipe(offer.id), offer.recipe.encode())
+                training = self._recall(Training(id=offer.id, name=offer.name, offered=now()))
                 self.site.save(training)
                 self._log("offered", training)
             elif training is not None and offer.id not in self._open and training.can_be_checked_again:
@@ -222,6 +258,19 @@ class Attendant:
         for training in self.site.trainings():
             if training.id not in self._open:
                 self._not_offered(training, training.id in before)
+
+    def _recall(self, training: Training) -> Training:
+        """Return a new training with what the logs know about it, if its record was lost or damaged."""
+        sent = [each for each in self.site.sent() if each.get("training") == training.id]
+        training.started = min((str(each.get("time", "")) for each in sent), default="")
+        training.accounted = bool(sent) and all("protection" in each for each in sent)
+        for event in (each for each in self.site.events() if each.get("training") == training.id):
+            decision, _, who = str(event.get("text")).partition(" by ")
+            if decision == "refused" and who:
+                training.state, training.decided_by, training.why = "refused", who, "a person at this site has refused"
+            elif decision == "approved":
+                training.state, training.decided_by, training.why = "offered", "", ""  # is asked again
+        return training
 
     def _not_offered(self, training: Training, before: bool) -> None:
         """Take note that a training is over, or was cancelled; if it runs here, `_train` does so."""
@@ -250,7 +299,7 @@ class Attendant:
                 self._changed.set()
             rules = self._read_rules()
             if rules is not None and (training := self._next(rules)) is not None:
-                if training.state in ("offered", "refused"):
+                if self._needs_decision(training, rules):
                     await self._decide(training, rules)
                 else:
                     await self._train(training, rules)
@@ -260,11 +309,17 @@ class Attendant:
     def _next(self, rules: Rules) -> Training | None:
         """Return a training that runs and waits for this site, or else one to decide about; None if there is none."""
         known = [training for id in self._open if (training := self.site.load(id)) is not None]
-        if rules.until is None or date.today() <= rules.until:
-            for each in known:
-                if self._open[each.id] and each.state in ("accepted", "training"):
-                    return each
-        return next((each for each in known if each.state == "offered" or self._may_be_able_now(each)), None)
+        for each in known:
+            if self._open[each.id] and each.state in ("accepted", "training"):
+                return each
+        return next((each for each in known if self._needs_decision(each, rules)), None)
+
+    def _needs_decision(self, training: Training, rules: Rules) -> bool:
+        """Return whether a training is new, or was decided under other rules or before its data could be read."""
+        if training.state in ("accepted", "asked"):
+            known = self._allowed if training.state == "accepted" else self._asked
+            return training.id not in known or not known[training.id].binds_like(rules)
+        return training.state == "offered" or self._may_be_able_now(training)
 
     def _may_be_able_now(self, training: Training) -> bool:
         """Return whether what keeps this site from taking part may be over, such as a missing file."""
@@ -274,30 +329,36 @@ class Attendant:
     async def _decide(self, training: Training, rules: Rules) -> None:
         before = training.state, training.why
         self._checked[training.id] = asyncio.get_running_loop().time()
-        if rules.until is not None and date.today() > rules.until:
-            training.state, training.why = "refused", f"`until`: no training begins here after {rules.until}"
-            training.decided, training.decided_by = now(), "rules"
-            self.site.save(training)
-        else:
-            await self._processes.run(work.decide, self._place, training.id, rules)
+        self._allowed.pop(training.id, None)
+        status = await self._processes.run(work.decide, self._place, training.id, rules)
         decided = self.site.load(training.id)
-        if decided is None or decided.state == "offered":
+        if decided is None or (status and decided.state != "refused"):
+            training.approved_by, training.decided_by = training.approver, "rules"
             training.state, training.why = "refused", f"{violations.UNABLE}the recipe can't be checked here"
             self.site.save(training)
             decided = training
+        if decided.state == "asked":
+            self._asked[training.id] = rules
+        elif decided.state == "accepted" and (rules.approve == "rules" or training.approver):
+            self._allowed[training.id] = rules  # not if a person has approved it just now, before its data were read
         if decided.warning and decided.state != "refused":
             self._log(Problem(decided.warning), decided)
         if (decided.state, decided.why) == before:
             return
         if decided.state == "refused":
-            self._log(Problem(f"refused: {decided.why}"), decided)
+            self._log(Problem(f"refused: {decided.details or decided.why}"), decided)
         elif decided.state == "asked":
-            self._log(Problem(f"waits for you: quorate federation approve {self.site.home} {decided.name}"), decided)
-        else:
+            self._log_question(decided)
+        elif decided.state == "accepted":
             self._log(f"accepted by {'the rules' if decided.decided_by == 'rules' else decided.decided_by}", decided)
+
+    def _log_question(self, training: Training) -> None:
+        command = f"quorate federation approve {typed(self.site.home)} {typed(training.name)}"
+        self._log(Problem(f"waits for you: {command}"), training)
 
     async def _train(self, training: Training, rules: Rules) -> None:
         """Take part in a training, until it ends or the server says that it is over."""
+        training.accounted = training.accounted or not training.started
         training.state, training.started = "training", training.started or now()
         self.site.save(training)
         self._log("takes part", training)
@@ -305,18 +366,29 @@ class Attendant:
         share = min(1.0, rules.cpu * (os.cpu_count() or 1))  # of the one processor that a training uses
         process = asyncio.create_task(self._processes.run(work.train, self._place, training.id, rules, share=share))
         try:
-            while not process.done() and self._open.get(training.id, False):
+            while not process.done() and self._open.get(training.id, False) and self._still_hold(rules):
                 await asyncio.wait([process], timeout=_POLL)
-            await asyncio.wait([process], timeout=_ENDING)  # the end of the training is on its way
+            if self._still_hold(rules):
+                await asyncio.wait([process], timeout=_ENDING)  # the end of the training is on its way
         finally:
             process.cancel()
             (status,) = await asyncio.gather(process, return_exceptions=True)
         ended = self.site.load(training.id) or training
-        if ended.state == "training":
+        if ended.state == "training" and not self._still_hold(rules):
+            self._log("interrupted, to be checked against the new rules", ended)
+        elif ended.state == "training":
             self._unfinished(ended, status)
+        elif ended.state == "asked":
+            self._asked[ended.id] = rules
+            self._log_question(ended)
         elif ended.state == "ended":
             accuracy = ended.measures.get("accuracy")
             self._log("ended" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"), ended)
+
+    def _still_hold(self, rules: Rules) -> bool:
+        """Return whether the site's rules are still those under which a training runs."""
+        current = self._read_rules()
+        return current is not None and current.binds_like(rules)
 
     def _unfinished(self, training: Training, status: object) -> None:
         """Note that a process has ended without a result: the server has stopped, or the process has crashed."""
@@ -333,3 +405,5 @@ class Attendant:
                 training.state, training.why, training.ended = "failed", f"{what}, {failures} times", now()
             self._log(Problem(training.why or f"{what}; it begins again"), training)
         self.site.save(training)
+        if training.state in ("ended", "failed"):
+            work.write_report(self._place, training.id)

@@ -11,14 +11,21 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from quorate.core.errors import DataError, RecipeError, suggestion
+from quorate.core.errors import DataError, Forbidden, RecipeError, suggestion
 from quorate.core.files import parsed_toml, read_text
 from quorate.core.hours import Hours
 from quorate.core.quantities import bytes_per_second
 
 LEAST_PEOPLE = 10
 """Rules can't allow trainings on fewer people, or rows: their update would show single ones."""
+DELTA = 1e-5
+"""The delta of a site whose rules name none."""
+_LARGEST_DELTA = 1e-3  # a mechanism may publish this share of all rows, and still have an epsilon of 0
 Names = tuple[Annotated[str, Field(min_length=1)], ...]
+
+
+class RuleBroken(Forbidden):
+    """A rule of the site forbids a training or a message; the text names the rule, and holds nothing of the data."""
 
 
 class Statements(BaseModel):
@@ -63,14 +70,17 @@ class Rules(BaseModel):
         never: columns that must not be used.
         purposes: that may be the recipe's `purpose`; (): all.
         code: the SHA-256 of files with code of your own that may run; (): none.
-        min_people: people in the data, at least; without `person`, rows.
+        models: pretrained models that may be loaded, or patterns such as "google/*"; None: any.
+        min_people: people that each message rests on, at least; without `person`, rows.
         person: the column that tells people apart.
         min_sites: sites whose updates are added up before anybody can read the sum, at least; without secure
             aggregation, of a round.
         secure_aggregation: whether the server must not be able to read this site's updates.
-        epsilon_total: limit of the epsilon of all trainings together, as `max_epsilon` limits all in the ledger; None:
-            trainings need no differential privacy.
-        epsilon_year: how much this epsilon may grow in 365 days.
+        epsilon_total: limit of the epsilon of all that this site has sent, by its own account; None: trainings need no
+            differential privacy.
+        epsilon_year: limit of the epsilon of what it has sent in the last 365 days.
+        delta: at which these limits hold, whatever a recipe's `delta` is.
+        trust_server_noise: whether noise counts that the server says it adds, which this site can't verify.
         approve: "ask": a person approves each training; "rules": those that keep the rules begin by themselves.
         until: the day after which no training begins.
         hours: in which this site takes part, such as "20:00-06:00"; None: always.
@@ -88,12 +98,15 @@ class Rules(BaseModel):
     never: Names = ()
     purposes: Names = ()
     code: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] = ()
+    models: Names | None = None
     min_people: int = Field(default=LEAST_PEOPLE, ge=LEAST_PEOPLE)
     person: str = ""
     min_sites: int = Field(default=3, ge=2)
     secure_aggregation: bool = True
     epsilon_total: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     epsilon_year: float | None = Field(default=None, gt=0, allow_inf_nan=False)
+    delta: float = Field(default=DELTA, gt=0, le=_LARGEST_DELTA)
+    trust_server_noise: bool = True
     approve: Literal["ask", "rules"] = "ask"
     until: date | None = None
     hours: str | None = None
@@ -113,6 +126,31 @@ class Rules(BaseModel):
     @classmethod
     def _rate(cls, value: Any) -> Any:
         return bytes_per_second(value)
+
+    @property
+    def limits_epsilon(self) -> bool:
+        """Whether each message that depends on the data needs differential privacy."""
+        return self.epsilon_total is not None or self.epsilon_year is not None
+
+    @property
+    def epsilon_rule(self) -> str:
+        """The first limit of epsilon, as messages quote it."""
+        name = "epsilon_year" if self.epsilon_total is None else "epsilon_total"
+        return f"`{name} = {getattr(self, name):g}`"
+
+    @property
+    def counted(self) -> str:
+        """What `min_people` counts."""
+        return "people" if self.person else "rows"
+
+    def binds_like(self, other: Rules) -> bool:
+        """Return whether other rules differ at most in what they say for reports."""
+        statements = {"contact", "report"}
+        return self.model_dump(exclude=statements) == other.model_dump(exclude=statements)
+
+    def allows_model(self, name: str) -> bool:
+        """Return whether a pretrained model may be loaded."""
+        return self.models is None or any(name == each or fnmatch.fnmatchcase(name, each) for each in self.models)
 
     def allows_file(self, name: str) -> bool:
         """Return whether a file of the data folder, or all that a pattern stands for, may be read."""

@@ -26,8 +26,14 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield f"They may never use these columns: {_listed(rules.never)}."
     if not rules.columns and not rules.never:
         yield "They may use all columns of tables."
+    if rules.models is None:
+        yield "They may download and use any pretrained model."
+    elif rules.models:
+        yield f"They may use these pretrained models: {_listed(rules.models)}."
+    else:
+        yield "They may use no pretrained model."
     counted = f"people (told apart by the column {rules.person})" if rules.person else "rows"
-    yield f"This site's data need at least {rules.min_people} {counted}."
+    yield f"Each message has to rest on at least {rules.min_people} {counted}."
     yield f"Its updates are added to those of others: of at least {rules.min_sites} sites, with this one."
     if rules.secure_aggregation:
         yield "The server must not be able to read this site's own updates (secure aggregation)."
@@ -35,16 +41,20 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "The server may read this site's own updates, from which data can sometimes be reconstructed."
     for limit, during in ((rules.epsilon_total, "All trainings together"), (rules.epsilon_year, "Those of 365 days")):
         if limit is not None:
-            yield f"{during} may reveal an epsilon of {limit:g} at most (differential privacy)."
-    if rules.epsilon_total is None and rules.epsilon_year is None:
+            yield f"{during} may reveal an epsilon of {limit:g} at most (differential privacy, delta {rules.delta:g})."
+    if not rules.limits_epsilon:
         yield "Trainings may begin without differential privacy: no limit is set for epsilon."
+    elif rules.trust_server_noise:
+        yield "Where a recipe leaves the noise to the server, this site trusts the server to add it."
+    else:
+        yield "Only noise that the sites add themselves counts: the server is not trusted to add it."
     yield (
         "No code of others runs here." if not rules.code else f"{len(rules.code)} checked files with code may run here."
     )
     if rules.hours is not None:
         yield f"This site takes part at these hours only: {rules.hours}."
     if rules.until is not None:
-        yield f"No training begins after {rules.until}."
+        yield f"No training runs here after {rules.until}."
     if rules.cpu < 1:
         yield f"Trainings use at most {rules.cpu:.0%} of this machine's processors."
     if rules.line is not None:

@@ -5,7 +5,9 @@ Files:
     events.jsonl: what happened, a line each: `time`, `training`, `text`, and `problem`, whether it needs attention.
     site.json: as whom it attends, and where it has its data and rules; see `Setup`.
     sent.jsonl: each reply that has left this site: `time`, `training`, `round`, `kind`, `bytes`,
-        `sha256`, and the `numbers` that it holds besides, such as a loss.
+        `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
+        `protection`.
+    account.json: the privacy account; see `quorate.sites.site.account`.
     attending: locked while a process attends.
 """
 
@@ -14,44 +16,28 @@ from __future__ import annotations
 import getpass
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, ValidationError
 
 from quorate.core.errors import RecipeError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
+from quorate.sites.site.records import Spent as Spent
+from quorate.sites.site.records import State as State
+from quorate.sites.site.records import Training as Training
+from quorate.sites.site.rules import DELTA
+
+if TYPE_CHECKING:  # the account needs torch, which a command that only reads the log should not wait for
+    from quorate.sites.site.account import Entry
 
 HINT = "correct the rules or the data; this site looks at them again each minute"
-State = Literal["offered", "asked", "refused", "accepted", "cancelled", "training", "ended", "failed"]
 HAS_SENT = ("training", "ended", "failed")
 """States of trainings that may have learnt from this site's data."""
-_YEAR = timedelta(days=365)
-
-
-@dataclass(frozen=True)
-class Spent:
-    """The epsilon that a site's trainings may have spent together.
-
-    A training's limit is for all that its ledger holds, earlier trainings included: so the largest one counts.
-
-    Args:
-        total: of all trainings.
-        before: of those that began more than 365 days ago.
-    """
-
-    total: float = 0.0
-    before: float = 0.0
-
-    @property
-    def year(self) -> float:
-        """How much it has grown in the last 365 days."""
-        return self.total - self.before
 
 
 class Setup(BaseModel):
@@ -63,6 +49,7 @@ class Setup(BaseModel):
         server: the addresses of the federation's server.
         data: the folder of the site's data.
         rules: the file of its rules.
+        delta: the delta of these rules.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True)
@@ -72,61 +59,7 @@ class Setup(BaseModel):
     server: tuple[str, ...] = ()
     data: str = ""
     rules: str = ""
-
-
-class Training(BaseModel):
-    """A training, as a site knows it.
-
-    Args:
-        id: of its recipe.
-        name: in the server's queue.
-        purpose: as the recipe says.
-        state: "offered": not decided yet; "asked": a person has to decide; "cancelled": by the server, before it began
-            here; "training": since it has begun here.
-        why: the rules that it breaks, or the error.
-        decided_by: "rules", or who has approved or refused it.
-        offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
-        task: the kind of task.
-        columns: of tables, those that all sites use.
-        rows: of this site's data.
-        people: None if no column tells them apart.
-        files: that hold them, with the SHA-256 of each when the training began here.
-        quorate: the version that has trained.
-        epsilon: the limit at which the training ends; None: it has no differential privacy.
-        warning: names in the rules that the training's files don't have.
-        readers: who can read what.
-        run: the folder below the home that holds its state and the model; "" before it has one.
-        measures: of the trained model.
-    """
-
-    model_config = ConfigDict(extra="ignore")
-
-    id: str
-    name: str
-    purpose: str = ""
-    state: State = "offered"
-    why: str = ""
-    decided_by: str = ""
-    offered: str = ""
-    decided: str = ""
-    started: str = ""
-    ended: str = ""
-    task: str = ""
-    columns: tuple[str, ...] = ()
-    rows: int | None = None
-    people: int | None = None
-    files: dict[str, str] = Field(default_factory=dict)
-    quorate: str = ""
-    epsilon: float | None = None
-    warning: str = ""
-    readers: dict[str, str] = Field(default_factory=dict)
-    run: str = ""
-    measures: dict[str, float | None] = Field(default_factory=dict)
-
-    @property
-    def can_be_checked_again(self) -> bool:
-        """Whether it may begin after all: a person's refusal holds until a person approves."""
-        return self.state in ("cancelled", "failed") or (self.state == "refused" and self.decided_by in ("", "rules"))
+    delta: float = DELTA
 
 
 def now() -> str:
@@ -180,6 +113,10 @@ class Site:
         found = [self.load(path.stem) for path in self._trainings.glob("*.json")]
         return sorted((each for each in found if each is not None), key=lambda each: (each.offered, each.id))
 
+    def list_damaged(self) -> list[Path]:
+        """Return the records of trainings that can't be read, which `trainings` leaves out."""
+        return [path for path in sorted(self._trainings.glob("*.json")) if self.load(path.stem) is None]
+
     def named(self, name: str) -> Training:
         """Return the last training with a name, or with an id.
 
@@ -207,8 +144,9 @@ class Site:
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` waits for nobody: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules":
-            raise RecipeError(f"`{training.name}` can't begin here: {training.why}", HINT)
+            raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
         training.decided_by, training.decided = who or getpass.getuser(), now()
+        training.approved_by = "" if refuse else training.decided_by
         training.state = "refused" if refuse else "accepted"
         training.why = (why or "a person at this site has refused") if refuse else ""
         self.save(training)
@@ -255,18 +193,32 @@ class Site:
         path = self.home / "alive"
         return path.read_text() if path.exists() else ""
 
+    def account(self) -> dict[str, Entry]:
+        """Return the entries of the site's privacy account, with those for trainings of version 0.3.
+
+        Raises:
+            DataError: if it is damaged.
+        """
+        from quorate.sites.site.account import Account, merge
+
+        return merge(Account(self.home).read(), self.rebuild_account())
+
+    def rebuild_account(self) -> dict[str, Entry]:
+        """Return the entries for what the site has sent before it kept an account."""
+        from quorate.sites.site.old_account import rebuild_entries
+
+        old = [each for each in self.trainings() if each.started and not each.accounted]
+        return rebuild_entries(old, self.sent(), self.recipe) if old else {}
+
     def spent(self, without: str = "") -> Spent:
-        """Return what the trainings so far may have spent.
+        """Return the epsilon that the site has spent, at the delta of its rules.
 
         Args:
             without: the id of a training that does not count.
-        """
-        year = datetime.now(UTC) - _YEAR
-        limits = list(self._limits(without))
-        before = max((limit for started, limit in limits if started <= year), default=0.0)
-        return Spent(max((limit for _, limit in limits), default=0.0), before)
 
-    def _limits(self, without: str) -> Iterator[tuple[datetime, float]]:
-        for each in self.trainings():
-            if each.epsilon is not None and each.started and each.id != without:
-                yield datetime.fromisoformat(each.started), each.epsilon
+        Raises:
+            DataError: if the account is damaged.
+        """
+        from quorate.sites.site.account import compute_spent
+
+        return compute_spent((each for each in self.account().values() if each.training != without), self.setup.delta)

@@ -1,4 +1,8 @@
-"""What in a recipe breaks a site's rules: a sentence for each, which names the rule."""
+"""What in a recipe breaks a site's rules: a sentence for each, which names the rule.
+
+This is the early answer. The rules are enforced when data are read (`quorate.tasks.data_gate`) and when messages leave
+(`quorate.sites.site.exit_gate`).
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,18 @@ from typing import Any
 from quorate.core.errors import QuorateError
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
+from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent
 from quorate.tasks.columns import normal
+from quorate.tasks.data_gate import list_pretrained_models
 
 _FILES = ("file", "folder", "test_file", "test_folder")
 """Settings of a task that name files or folders of the data folder."""
 _COLUMNS = ("target", "column", "path", "owner", "label", "key")
 """Settings of a task that name columns."""
+_SCRIPT = "script"  # the task that runs its `file`
+UNPROTECTED = "`secure_aggregation`: without it, the server could read this site's updates"
 
 
 def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
@@ -37,6 +45,8 @@ def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterat
         yield "the recipe simulates an [attack], which no rule can allow"
     for place, value in own_code(whole):
         yield from _code(place, value, rules, code)
+    if isinstance(task, Mapping) and name == _SCRIPT:
+        yield from _code("task.file", str(task.get("file", "")), rules, code)
     if ":" not in name and name not in rules.tasks:
         yield f"`tasks` allows {', '.join(rules.tasks)}, and the recipe's task is `{name}`"
 
@@ -48,7 +58,7 @@ def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[s
         yield f"`code` allows none, and the recipe runs code of its own: {named}"
         return
     files = [] if code is None else sorted(code.rglob("*.py"))
-    if code is None or code / value.partition(":")[0] not in files:
+    if code is None or code / value.rsplit(":", 1)[0] not in files:
         yield f"`code`: this site has no copy of the file in {named}"
     for path in files:  # as they can import each other
         if hashlib.sha256(path.read_bytes()).hexdigest() not in rules.code:
@@ -61,7 +71,10 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     if not recipe.plan(recipe.workers).federated:
         yield f"only programs with rounds are possible here, and `{recipe.tables['program']['name']}` has none"
         return
-    for name in _strings(task, _FILES):
+    for name in list_pretrained_models(task):
+        if not rules.allows_model(name):
+            yield f"`models` does not allow `{name}`"
+    for name in files_of(task):
         if not rules.allows_file(name):
             yield f"`files` does not allow `{name}`"
     for name in columns_of(task):
@@ -71,7 +84,7 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     if rules.purposes and purpose not in rules.purposes:
         yield f"`purposes` does not include the recipe's, which is {purpose!r}"
     if rules.secure_aggregation and not privacy.secure_aggregation:
-        yield "`secure_aggregation`: without it, the server could read this site's updates"
+        yield UNPROTECTED
     least = privacy.min_clients if privacy.secure_aggregation else program.get("quorum", program.get("buffer", 1))
     if least < rules.min_sites:
         key = "min_clients" if privacy.secure_aggregation else "quorum"
@@ -87,7 +100,10 @@ def epsilon_of(recipe: Recipe) -> float | None:
 
 
 def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
-    own = epsilon_of(recipe)
+    own, privacy = epsilon_of(recipe), recipe.privacy
+    relies_on_server = server_adds_noise(privacy) and not privacy.example_noise_multiplier
+    if rules.limits_epsilon and relies_on_server and not rules.trust_server_noise:
+        yield f'`trust_server_noise = false`, and with `noise = "{privacy.noise}"` only the server adds noise'
     for name, limit, before in (
         ("epsilon_total", rules.epsilon_total, 0.0),
         ("epsilon_year", rules.epsilon_year, spent.before),
@@ -101,6 +117,11 @@ def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
             yield f"`{name} = {limit:g}`, and with this training all may spend {own:g}{less}"
 
 
+def describe_expiry(rules: Rules) -> str:
+    """Return why nothing is allowed after the day of `until`."""
+    return f"`until`: this site takes part in no training after {rules.until}"
+
+
 def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
     """Yield what breaks the rules in this site's data.
 
@@ -109,7 +130,12 @@ def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
     """
     counted, what = (rows, "rows") if people is None else (people, "people")
     if counted < rules.min_people:
-        yield f"`min_people = {rules.min_people}`, and this site's data have {counted} {what}"
+        yield f"`min_people = {rules.min_people}`, and this site's data have fewer {what}"
+
+
+def files_of(task: Mapping[str, Any]) -> list[str]:
+    """Return the files and folders that a [task] names."""
+    return [] if task.get("name") == _SCRIPT else _strings(task, _FILES)
 
 
 def columns_of(task: Mapping[str, Any]) -> list[str]:

@@ -1,34 +1,53 @@
 """What a site computes for a training: whether it may take part, and its part. Both run in processes of their own.
 
-They leave their results in the site's home folder.
+They leave their results in the site's home folder. No data are read and no model is loaded before the rules, and if
+they say so a person, have approved the recipe.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from datetime import date
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import parsed_toml, sha256_of
+from quorate.core.errors import DataError, Forbidden, QuorateError
+from quorate.core.files import parsed_toml
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
 from quorate.engines.grpc.protocol import ReplyHeader
+from quorate.federated.client import client_of
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.common_task import is_settled
+from quorate.runs.federation.handshake import training_of
 from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.readers import readers
-from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
-from quorate.sites.site.rules import Rules
+from quorate.sites.site.account import Account, compute_spent
+from quorate.sites.site.exit_gate import SiteGate, Usage, measure_rows, measure_usage
+from quorate.sites.site.limits import Forecast
+from quorate.sites.site.redaction import redact
+from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site, Training, now
-from quorate.tasks.columns.counting import own_columns, shares
-from quorate.tasks.columns.permission import restricted
-from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
-from quorate.tasks.readers import recorded_files
+from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, guard_data, list_pretrained_models
+
+if TYPE_CHECKING:
+    from quorate.tasks.columns.shared import SharedColumn
+
+COLUMNS = "columns"
+"""Kind of the message by which a site describes its columns before a training."""
+_LONGEST = 2000  # characters of a reason
 
 
 @dataclass(frozen=True)
@@ -40,80 +59,159 @@ class Place:
         home: its home folder.
         data: its data folder.
         code: the folder of its copies of code that may run; None: there are none.
+        account_copy: the copy of its privacy account outside the home; None: there is none.
     """
 
     bundle: Path
     home: Path
     data: Path
     code: Path | None = None
+    account_copy: Path | None = None
 
     @property
     def site(self) -> Site:
         """What the site keeps."""
         return Site(self.home)
 
+    def open_account(self) -> Account:
+        """Return the site's privacy account, after its copies and the trainings of version 0.3 are merged.
+
+        Raises:
+            DataError: if it is damaged.
+        """
+        account = Account(self.home, self.account_copy)
+        account.add(self.site.rebuild_account())
+        return account
+
 
 def decide(place: Place, id: str, rules: Rules) -> None:
     """Decide whether a site takes part in a training, or has to ask a person, and store it."""
-    site = place.site
-    training = site.load(id)
+    training, recipe = place.site.load(id), None
     assert training is not None
-    with private_home(place.home), readable():
+    training.approved_by, training.why, training.details, training.warning = training.approver, "", "", ""
+    with private_home(place.home):
         try:
-            broken = _decide(place, rules, training)
+            recipe = _check_recipe(place, rules, training)
+            if rules.approve == "ask" and not training.approved_by:
+                training.state, training.decided_by = "asked", ""
+            else:
+                with _guard(place, rules) as gate:
+                    _check_data(place, rules, training, recipe, gate)
+                training.state, training.decided_by = "accepted", training.approved_by or "rules"
         except QuorateError as error:
-            broken = [violations.why_not(error)]
-        training.decided = now()
-        if broken:
-            training.state, training.why, training.decided_by = "refused", "; ".join(broken)[:2000], "rules"
-        elif rules.approve == "ask" and training.decided_by in ("", "rules"):
-            training.state, training.why = "asked", ""
-        else:
-            training.state, training.why = "accepted", ""
-            training.decided_by = training.decided_by or "rules"
-        site.save(training)
+            _note_error(training, error, recipe)
+            if training.state == "failed":
+                training.why = f"{violations.UNABLE}{training.why}"[:_LONGEST]
+            training.state, training.decided_by = "refused", "rules"
+        if not (training.state == "accepted" and training.approved_by and training.decided):
+            training.decided = now()
+        latest = place.site.load(id)
+        if latest is None or latest.state != "refused" or latest.can_be_checked_again:  # or a person was quicker
+            place.site.save(training)
 
 
-def _decide(place: Place, rules: Rules, training: Training) -> list[str]:
-    """Return which rules a training breaks, and note what it is about."""
-    text = place.site.recipe(training.id).read_text(encoding="utf-8")
-    whole = parsed_toml(text)
-    if broken := list(violations.of_text(whole, rules, place.code)):
-        return broken
-    recipe = _recipe(place, text, training, rules)
-    training.task, training.purpose = recipe.tables["task"]["name"], recipe.federation.purpose
-    training.epsilon, training.readers = violations.epsilon_of(recipe), readers(recipe, recipe.workers)
-    if broken := list(violations.of_recipe(recipe, rules, place.site.spent(training.id))):
-        return broken
-    with recorded_files() as files, restricted(rules.columns, rules.never) as unknown:
-        training.rows, training.people, training.columns = _counted(recipe, rules, place.data)
-        names = ", ".join(f"`{name}`" for name in unknown())
-        training.warning = f"the rules name the column {names}, which its files don't have" if names else ""
-    training.files = dict.fromkeys((str(Path(each).absolute()) for each in sorted(files)), "")
-    return list(violations.of_data(training.rows, training.people, rules))
+def _note_error(training: Training, error: QuorateError, recipe: Recipe | None) -> None:
+    """Note that a rule or an error ends a training here.
+
+    Args:
+        recipe: None if no data have been read, so that the server may read the whole error.
+    """
+    training.why = (error.problem if recipe is None else redact(error, recipe))[:_LONGEST]
+    whole = f"{error.problem}; {error.hint}" if error.hint else error.problem
+    training.details = "" if training.why == error.problem[:_LONGEST] else whole[:_LONGEST]
+    if isinstance(error, Forbidden | DataRefused):
+        training.state, training.decided_by = "refused", "rules"
+    else:
+        training.state = "failed"
 
 
-def _recipe(place: Place, text: str, training: Training, rules: Rules) -> Recipe:
-    """Return a training's recipe with this site's own limits."""
-    recipe = parse(text, training.name, place.code or place.home)
-    limits = {"hours": rules.hours, "line": rules.line}
-    return replace(recipe, federation=recipe.federation.model_copy(update=limits))
+def _check_recipe(place: Place, rules: Rules, training: Training) -> Recipe:
+    """Return a training's recipe with this site's own settings, and note what it is about; no data are read.
 
-
-def _counted(recipe: Recipe, rules: Rules, data: Path) -> tuple[int, int | None, tuple[str, ...]]:
-    """Return the numbers of rows and people in this site's data, and the columns of a table that may be used."""
+    Raises:
+        RuleBroken: if it breaks rules.
+    """
+    if rules.until is not None and date.today() > rules.until:
+        raise RuleBroken(violations.describe_expiry(rules))
+    try:
+        whole = parsed_toml(place.site.recipe(training.id).read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise DataError("its copy of the recipe is missing or damaged", "ask the operator to repeat it") from error
+    _refuse(list(violations.of_text(whole, rules, place.code)))
+    whole.pop("availability", None)  # only a server uses it, and it may name a file
+    recipe = resolve(whole, training.name, place.code or place.home / "code")  # not the home: it holds secrets
+    own: dict[str, object] = {"hours": rules.hours, "line": rules.line}
+    if rules.limits_epsilon:  # by many comparisons, a server could find exact quantiles
+        own["compare_data"] = False
+    recipe = replace(recipe, federation=recipe.federation.model_copy(update=own))
     task = recipe.tables["task"]
-    people = None
-    if rules.person:
-        if not task.get("file"):
-            raise RecipeError(f"`person` counts people in tables, and the task `{task['name']}` reads none")
-        with restricted((), ()):  # which may be none that leaves this site
-            rows = read_rows(data, task["file"], task.get("sheet", ""), task.get("encoding", ""))
-        people = rows.columns[rules.person].values.drop_nulls().n_unique()
-    if ":" not in task["name"] and shares(task, recipe.folder):
-        columns, _ = own_columns(task, recipe.folder, data)
-        return len(next(iter(columns.values())).values) if columns else 0, people, tuple(columns)
-    return len(recipe.task(data).train), people, tuple(violations.columns_of(task))
+    training.task, training.purpose = task["name"], recipe.federation.purpose
+    training.epsilon, training.readers = violations.epsilon_of(recipe), readers(recipe, recipe.workers)
+    named = violations.files_of(task), violations.columns_of(task), list_pretrained_models(task)
+    training.named = {key: tuple(each) for key, each in zip(("files", "columns", "models"), named, strict=True) if each}
+    entries = place.open_account().read().values() if rules.limits_epsilon else ()
+    others = [each for each in entries if each.training != training.id]
+    _refuse(list(violations.of_recipe(recipe, rules, compute_spent(others, rules.delta))))
+    if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
+        _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
+    return recipe
+
+
+def _refuse(broken: Sequence[str]) -> None:
+    if broken:
+        raise RuleBroken("; ".join(broken))
+
+
+def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe, usage: Usage) -> None:
+    """Refuse a training that the site's account has no room for, unless it has begun: then the exit gate ends it."""
+    if not rules.limits_epsilon:
+        return
+    entries = place.open_account().read().values()
+    if all(each.training != training.id for each in entries):
+        forecast = Forecast(recipe, training.id, entries, usage.samples, usage.samples_per_person)
+        problem, training.warning = forecast.judge(rules)
+        _refuse([problem] if problem else [])
+
+
+@contextmanager
+def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
+    """Let tasks read the site's data, within its rules."""
+    allowed = DataRules(place.data, rules.files, rules.columns, rules.never, rules.person, rules.models)
+    with readable(), guard_data(allowed) as gate:
+        yield gate
+
+
+def _check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, gate: DataGate) -> None:
+    """Load the task as the training will, and note what it reads.
+
+    Raises:
+        QuorateError: if it can't be loaded, or breaks rules.
+    """
+    usage = None
+    if not is_settled(recipe):
+        usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
+    try:
+        loaded = training_of(recipe, place.data)
+        clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers)
+        usage = measure_usage(gate, clients, ClientIdentity.load(place.bundle).number, loaded.shards[0])
+    except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone
+        if usage is None or isinstance(error, DataRefused):
+            raise
+    _note_data(training, rules, gate, usage)
+    _refuse(list(violations.of_data(usage.people, training.people, rules)))
+    if recipe.privacy.example_noise_multiplier:
+        _check_budget(place, rules, training, recipe, usage)
+    if gate.unknown:
+        names = ", ".join(f"`{name}`" for name in gate.unknown)
+        misspelt = f"the rules name the column {names}, which its files don't have"
+        training.warning = "; ".join(filter(None, (misspelt, training.warning)))
+
+
+def _note_data(training: Training, rules: Rules, gate: DataGate, usage: Usage) -> None:
+    """Copy the data gate's record into that of a training."""
+    training.rows, training.people = usage.samples, usage.people if rules.person else None
+    training.files, training.models = dict(gate.files), tuple(gate.models)
+    training.columns, training.withheld = tuple(gate.columns), tuple(gate.withheld)
 
 
 def train(place: Place, id: str, rules: Rules) -> None:
@@ -122,46 +220,94 @@ def train(place: Place, id: str, rules: Rules) -> None:
 
 
 async def take_part(place: Place, id: str, rules: Rules) -> None:
-    """Take part in a training until its end, and store how it has ended."""
-    site = place.site
-    training = site.load(id)
+    """Take part in a training until its end, and store how it has ended. The rules are checked again first."""
+    training, recipe = place.site.load(id), None
     assert training is not None
-
-    def log(text: str) -> None:
-        site.note(text, id)
-        log_to_stderr(type(text)(f"{training.name}: {text}"))
-
-    run = ""
-
-    def sends(reply: ReplyHeader) -> None:
-        nonlocal run
-        facts = {"round": reply.round, "kind": reply.what, "bytes": reply.bytes, "sha256": reply.sha256}
-        site.note_sent(id, **facts, numbers=dict(reply.numbers))
-        if not run and (run := _newest_run(place.home, began)):
-            training.run = run  # now, as nobody knows how this will end
-            site.save(training)
-
-    began = time.time()
-    with private_home(place.home), readable(), restricted(rules.columns, rules.never):
+    record = _Recorder(place, rules, training)
+    with private_home(place.home):
         try:
-            recipe = _recipe(place, site.recipe(id).read_text(encoding="utf-8"), training, rules)
-            identity = ClientIdentity.load(place.bundle)
-            training.files = {each: sha256_of(Path(each)) for each in training.files if Path(each).exists()}
-            training.quorate = VERSION
-            site.save(training)
-            measures = await run_client(identity, recipe, place.home, data=place.data, log=log, sends=sends)
-            training.measures, training.state, training.why = measures, "ended", ""
+            recipe = _check_recipe(place, rules, training)
+            if rules.approve == "ask" and not training.approver:
+                training.state, training.decided_by = "asked", ""
+                place.site.save(training)
+                return
+            account, identity = place.open_account(), ClientIdentity.load(place.bundle)
+            training.accounted, training.quorate, training.ended = True, VERSION, ""
+            place.site.save(training)
+            with _guard(place, rules) as data:
+                gate = record.create_gate(recipe, account, data)
+                training.measures = await run_client(
+                    identity, recipe, place.home, data=place.data, log=record.log, sends=record.note_reply, gate=gate
+                )
+            training.state, training.why, training.details = "ended", "", ""
         except QuorateError as error:
-            training.state, training.why = "failed", error.problem[:2000]
-            log(Problem(f"this site's part has failed: {error.problem}"))
+            training.approved_by = training.approver
+            _note_error(training, error, recipe)
+            what = "its rules end this site's part" if training.state == "refused" else "this site's part has failed"
+            record.log(Problem(f"{what}: {training.details or training.why}"))
         training.ended = now()
-        site.save(training)
-        if site.sent_in(id):
-            try:
-                page, _ = officer_report.write(place.home, id, to=site.report(training))
-                log(f"the data protection officer's report: {page}")
-            except (QuorateError, OSError) as error:
-                log(Problem(f"the data protection officer's report can't be written: {error}"))
+        place.site.save(training)
+        write_report(place, id)
+
+
+def write_report(place: Place, id: str) -> None:
+    """Write the report to the data protection officer on a training, if something of it has left the site."""
+    training = place.site.load(id)
+    if training is None or not place.site.sent_in(id):
+        return
+    try:
+        with private_home(place.home):
+            page, _ = officer_report.write(place.home, id, to=place.site.report(training))
+        _log(place.site, training, f"the data protection officer's report: {page}")
+    except (QuorateError, OSError) as error:
+        _log(place.site, training, Problem(f"the data protection officer's report can't be written: {error}"))
+
+
+def _log(site: Site, training: Training, text: str) -> None:
+    site.note(text, training.id)
+    log_to_stderr(type(text)(f"{training.name}: {text}"))
+
+
+class _Recorder:
+    """Stores what the two gates have let pass in a training, before it is sent."""
+
+    def __init__(self, place: Place, rules: Rules, training: Training) -> None:
+        self._site, self._rules, self._training = place.site, rules, training
+        self._began, self._knows_run = time.time(), False
+        self._gate: SiteGate | None = None
+
+    def log(self, text: str) -> None:
+        """Add a line to the site's log."""
+        _log(self._site, self._training, text)
+
+    def create_gate(self, recipe: Recipe, account: Account, data: DataGate) -> SiteGate:
+        """Return the training's exit gate, whose messages are recorded here."""
+
+        def note_data(usage: Usage) -> None:
+            _note_data(self._training, self._rules, data, usage)
+            self._site.save(self._training)
+
+        id = self._training.id
+        self._gate = SiteGate(self._rules, recipe, id, account, data, self.log, note_data, self._note_columns)
+        return self._gate
+
+    def _note_columns(self, shared: Sequence[SharedColumn]) -> None:
+        content = json.dumps([each.model_dump(mode="json", exclude_defaults=True) for each in shared]).encode()
+        self._note(round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={})
+
+    def note_reply(self, reply: ReplyHeader) -> None:
+        """Record a reply that has passed the exit gate."""
+        self._note(
+            round=reply.round, kind=reply.what, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers)
+        )
+        if not self._knows_run and (run := _newest_run(self._site.home, self._began)):
+            self._training.run, self._knows_run = run, True  # now, as nobody knows how this will end
+            self._site.save(self._training)
+
+    def _note(self, **facts: object) -> None:
+        assert self._gate is not None
+        passage = self._gate.last
+        self._site.note_sent(self._training.id, **facts, people=passage.people, protection=passage.protection)
 
 
 def _newest_run(home: Path, since: float) -> str:

@@ -7,6 +7,7 @@ import hashlib
 import re
 from html.parser import HTMLParser
 
+import dp_accounting
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -90,7 +91,10 @@ def test_a_year_s_register_has_its_trainings_refusals_and_epsilons(tmp_path):
     assert "took part in 3 trainings, and refused 1. It sent 6 messages with 6.00 kB." in text
     assert re.search(r"February 6 March 0 .* September 4 ", text)
     assert "--training earlier" not in text
-    assert "All trainings so far 6 10" in text
+    # Of these trainings only the limits are known, and each may have had a ledger of its own.
+    precision = sum(dp_accounting.get_sigma_gaussian(each, 1e-5) ** -2 for each in (4, 6, 4, 4))
+    shown = float(re.search(r"All trainings so far ([0-9.]+) 10", text)[1])
+    assert shown == pytest.approx(dp_accounting.get_epsilon_gaussian(precision**-0.5, 1e-5), rel=0.01)
 
 
 def test_a_training_that_lasts_beyond_new_year_is_in_both_registers(tmp_path):

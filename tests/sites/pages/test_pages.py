@@ -195,7 +195,7 @@ def test_a_site_sees_what_waits_for_a_person_what_was_sent_and_what_is_spent(sit
     held.note_sent(training(2).id, round=7, kind="train", bytes=2_500_000, sha256="cd" * 32)
     assert "8 rounds done, 5.00 MB sent" in read(page.show()).text
     (tmp_path / "rules.toml").write_text("tasks = []\n")
-    assert "The rules are not valid, so no further training begins here" in read(page.show()).text
+    assert "The rules are not valid, so no training runs here" in read(page.show()).text
 
 
 def test_a_person_decides_about_the_training_that_was_shown(site):

@@ -105,7 +105,7 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
 def test_few_people_are_protected(tmp_path):
     rules = Rules(**RULES | {"min_people": 50})
     assert list(violations.of_data(60, None, rules)) == []
-    assert list(violations.of_data(60, 40, rules)) == ["`min_people = 50`, and this site's data have 40 people"]
+    assert list(violations.of_data(60, 40, rules)) == ["`min_people = 50`, and this site's data have fewer people"]
 
 
 @pytest.mark.parametrize("written", ["Patient_ID", "patient id"])

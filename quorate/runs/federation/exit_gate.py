@@ -1,0 +1,65 @@
+"""The one way by which anything that depends on a client's data reaches the server.
+
+A client calls its gate at each point where something leaves. This gate lets everything pass; that of a site enforces
+the site's rules (`quorate.sites.site.exit_gate`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.trees import Tree
+from quorate.federated import InMemoryReply
+from quorate.federated.client import Client, ClientTask
+from quorate.privacy.differential.ledger import Charge
+from quorate.runs.recipe.recipe import Recipe
+
+if TYPE_CHECKING:
+    from quorate.tasks.columns import ByName
+    from quorate.tasks.columns.kinds import Column
+    from quorate.tasks.columns.shared import SharedColumn
+
+Compute = Callable[[ClientTask], tuple[Tree, InMemoryReply]]
+"""Processes a request, and returns the client's new memory and its reply."""
+
+
+class ExitGate:
+    """Decides what leaves a client. Each method may raise a `QuorateError`, and then nothing is sent."""
+
+    def release_columns(self, columns: ByName[Column], shared: list[SharedColumn]) -> list[SharedColumn]:
+        """Return what the server may learn about the client's columns before a training.
+
+        Args:
+            columns: The client's columns with their values.
+            shared: The names, kinds and categories that the client is about to send.
+        """
+        return shared
+
+    def admit(self, recipe: Recipe, clients: Client, number: int, shard: Tensor) -> Client:
+        """Check a loaded task before the client connects, and return the function that will process requests.
+
+        Args:
+            recipe: The training's recipe, or that of a short run that counts rows.
+            number: The client's number.
+            shard: (n,), positions of the client's samples.
+        """
+        return clients
+
+    def note_noise(self, charges: Sequence[Charge]) -> None:
+        """Record that the client is adding noise to what it releases next; the code that adds it calls this."""
+
+    def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Process a request, and return the client's new memory and the reply that may be sent."""
+        return compute(task)
+
+    def release_error(self, error: QuorateError) -> str:
+        """Return what the server may learn about an error."""
+        return error.problem
+
+
+OPEN_GATE = ExitGate()
+"""The gate of a client without rules."""

@@ -1,0 +1,255 @@
+"""The only way out of a site: it knows how many people are behind each message, and what protects it.
+
+It enforces the site's rules on the samples that are used and the noise that is added, not on what the recipe declares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import date
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.log import Problem
+from quorate.core.trees import Tree
+from quorate.federated import InMemoryReply
+from quorate.federated.client import Client, ClientTask
+from quorate.federated.protected_updates import NAME as PROTECTED
+from quorate.federated.remote_evaluation import WITHHELD
+from quorate.privacy.differential.ledger import Charge
+from quorate.privacy.secure_aggregation import KINDS
+from quorate.runs.federation.common_task import is_counting
+from quorate.runs.federation.exit_gate import Compute, ExitGate
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site import costs, violations
+from quorate.sites.site.account import Account, Entries, Entry, today
+from quorate.sites.site.limits import describe_excess
+from quorate.sites.site.redaction import redact
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.tasks.data_gate import DataGate
+
+if TYPE_CHECKING:
+    from quorate.tasks.columns import ByName
+    from quorate.tasks.columns.kinds import Column
+    from quorate.tasks.columns.shared import SharedColumn
+
+SECURE_AGGREGATION, OWN_NOISE, SERVER_NOISE = "secure aggregation", "noise of this site", "noise of the server"
+"""What may protect a message, as the list of sent messages names it."""
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The data that a loaded task trains on.
+
+    Args:
+        samples: The number of training samples.
+        people: A lower bound of the people behind them.
+        samples_per_person: An upper bound of the samples of one person.
+    """
+
+    samples: int
+    people: int
+    samples_per_person: int
+
+
+@dataclass(frozen=True)
+class Passage:
+    """What the gate knows about a message that it has let pass.
+
+    Args:
+        people: The number of people that its content rests on; None if it does not depend on the data.
+        protection: What protects it.
+    """
+
+    people: int | None = None
+    protection: tuple[str, ...] = ()
+
+
+def measure_usage(data: DataGate, clients: Client, number: int, shard: Tensor) -> Usage:
+    """Count the samples and people that a client trains on."""
+    train, positions = clients.training.task.train, clients.local(number, 0, shard, {}).shard
+    most = data.count_most_samples(train, shard)
+    return Usage(len(positions), data.count_people(train, positions), most)
+
+
+def measure_rows(data: DataGate, columns: ByName[Column], target: str) -> Usage:
+    """Count the rows and people that the counts before a training rest on."""
+    return Usage(len(columns[target].values.drop_nulls()), data.count_people_in_rows(columns), 1)
+
+
+class SiteGate(ExitGate):
+    """Enforces a site's rules on all that leaves it during one training.
+
+    Args:
+        recipe: The training's recipe.
+        training: Its id.
+        data: The gate through which its task reads the site's data.
+        log: Is called with each line for the site's own log.
+        admitted: Is called when the training's task is loaded and may connect.
+        sends_columns: Is called with the description of the site's columns before it is sent.
+    """
+
+    def __init__(
+        self,
+        rules: Rules,
+        recipe: Recipe,
+        training: str,
+        account: Account,
+        data: DataGate,
+        log: Callable[[str], None],
+        admitted: Callable[[Usage], None] = lambda usage: None,
+        sends_columns: Callable[[Sequence[SharedColumn]], None] = lambda shared: None,
+    ) -> None:
+        self._rules, self._recipe, self._training, self._account, self._data = rules, recipe, training, account, data
+        self._log, self._admitted, self._sends_columns = log, admitted, sends_columns
+        self.last = Passage()
+        """The message that has passed last."""
+        self._noise = list[Charge]()  # that has been added to the message in preparation
+        self._clients: Client | None = None
+        self._rows = Usage(0, 0, 1)  # that the counts before the training rest on
+        self._usage = self._rows
+        self._counts_are_paid: bool | None = None  # None: the training's own task is loaded
+        self._no_measures = ""  # why measures of a model's quality stay at the site
+
+    def note_noise(self, charges: Sequence[Charge]) -> None:
+        self._noise += charges
+
+    def release_error(self, error: QuorateError) -> str:
+        return redact(error, self._recipe)
+
+    def release_columns(self, columns: ByName[Column], shared: list[SharedColumn]) -> list[SharedColumn]:
+        rows = self._rows = self._usage = measure_rows(self._data, columns, shared[-1].name)
+        self._require_people(rows.people, "its table has")
+        self.last = Passage(rows.people, self._pay())
+        self._sends_columns(shared)
+        return shared
+
+    def admit(self, recipe: Recipe, clients: Client, number: int, shard: Tensor) -> Client:
+        rules, protected = self._rules, clients.protected
+        if rules.secure_aggregation and protected is None:
+            raise RuleBroken(violations.UNPROTECTED)
+        if protected is not None and protected.settings.min_clients < rules.min_sites:
+            raise RuleBroken(f"`min_sites = {rules.min_sites}`, and sums may have {protected.settings.min_clients}")
+        if is_counting(recipe):
+            self._clients, self._usage, self._counts_are_paid = clients, self._rows, False
+            return clients
+        self._usage, self._counts_are_paid = measure_usage(self._data, clients, number, shard), None
+        self._require_people(self._usage.people, "its training data have")
+        self._admitted(self._usage)
+        self._clients = clients = self._withhold_measures(clients, number, shard)
+        return clients
+
+    def _withhold_measures(self, clients: Client, number: int, shard: Tensor) -> Client:
+        """Return a client function that sends no measure which the rules forbid, not even within a secure sum."""
+        rules = self._rules
+        if rules.limits_epsilon:
+            self._no_measures = "they have no noise, and the rules limit epsilon"
+        elif 0 < self._count_tested(clients, number, shard) < rules.min_people:
+            self._no_measures = f"its test data have fewer {rules.counted} than `min_people = {rules.min_people}`"
+        if not self._no_measures:
+            return clients
+        self._log(Problem(f"measures of the model's quality stay at this site: {self._no_measures}"))
+        trusts_server = rules.trust_server_noise and costs.server_adds_noise(self._recipe.privacy)
+        return replace(clients, withholds_measures=True, withholds_loss=rules.limits_epsilon and not trusts_server)
+
+    def _count_tested(self, clients: Client, number: int, shard: Tensor) -> int:
+        """Return the number of people that a measure of a model's quality rests on; 1 if they can't be told apart."""
+        task, own = clients.training.task, clients.evaluator.own(number, shard)
+        samples = task.train if own.how == "held out" else task.test
+        positions = torch.arange(len(samples)) if own.how == "labels" else own.positions
+        return max(1, self._data.count_people(samples, positions)) if len(positions) else 0
+
+    def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        kind = task.request.kind
+        if kind in KINDS:  # keys and shares, by which others complete a sum
+            self.last = Passage()
+            return compute(task)
+        if self._rules.until is not None and date.today() > self._rules.until:
+            raise RuleBroken(violations.describe_expiry(self._rules))
+        return self._release_update(task, compute) if kind == "train" else self._release_measure(task, compute)
+
+    def _release_update(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        assert self._clients is not None
+        people = self._usage.people
+        if self._counts_are_paid is None:
+            self._noise.clear()
+            people = min(self._count_planned(self._clients, task), default=people)
+            self._require_people(people, f"the update of round {task.request.round + 1} would rest on")
+        memory, reply = compute(task)
+        is_masked = self._clients.protected is not None and reply.messages.keys() == {PROTECTED}
+        if self._rules.secure_aggregation and not is_masked:
+            raise RuleBroken(violations.UNPROTECTED)
+        if self._counts_are_paid is None:
+            protection = self._pay(is_update=True, steps=reply.numbers.get("steps", 1.0))
+        elif self._counts_are_paid:  # the same counts with the same noise
+            protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()
+        else:
+            protection, self._counts_are_paid = self._pay(), True
+        self.last = Passage(people, (SECURE_AGGREGATION, *protection) if is_masked else protection)
+        return memory, reply
+
+    def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:
+        """Yield the people behind each local training that a request causes; a server may ask for a single step."""
+        for work in clients.plan_work(task):
+            if batches := [each.indices for each in work.batches]:
+                yield self._data.count_people(clients.training.task.train, torch.cat(batches).unique())
+
+    def _release_measure(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        assert self._clients is not None
+        memory, reply = compute(task)
+        self.last = Passage()
+        if "value" not in reply.numbers:
+            return memory, reply
+        if self._counts_are_paid is None and not self._no_measures:
+            self.last = Passage(self._count_tested(self._clients, task.client, task.shard))
+            return memory, reply
+        whose = "the trained model" if task.request.kind == "evaluate" else "a model trained here alone"
+        self._log(f"{self._clients.evaluator.name} of {whose} on this site's test data: {reply.numbers['value']:.4f}")
+        numbers: dict[str, Any] = {name: each for name, each in reply.numbers.items() if name not in ("value", "rises")}
+        return memory, replace(reply, numbers=numbers | {WITHHELD: 1.0})
+
+    def _require_people(self, people: int, subject: str) -> None:
+        rules = self._rules
+        if people < rules.min_people:
+            self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
+            raise RuleBroken(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
+
+    def _pay(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
+        """Charge the account for the message in preparation, and return which noise protects it.
+
+        Args:
+            steps: The number of local steps behind an update; without any, it holds nothing of the data.
+
+        Raises:
+            RuleBroken: If the rules limit epsilon, and the message has no noise or would exceed the limit.
+        """
+        rules, privacy, noise = self._rules, self._recipe.privacy, self._noise
+        self._noise = []
+        own = [costs.cost_of_charge(each, self._usage.samples_per_person) for each in noise]
+        new = [Entry.from_cost(self._training, today(), each) for each in own if each.release.noise_multiplier > 0]
+        protection = (OWN_NOISE,) if new else ()
+        if is_update and rules.trust_server_noise and costs.server_adds_noise(privacy):
+            new.append(self._price_server_noise())
+            protection = (*protection, SERVER_NOISE)
+        if rules.limits_epsilon and not new and steps:
+            raise RuleBroken(f"{rules.epsilon_rule}, and no noise that this site can count on protects the message")
+
+        def check(entries: Entries) -> None:
+            if limit := describe_excess(entries.values(), rules):
+                raise RuleBroken(f"{limit} at `delta = {rules.delta:g}`, and the next message would exceed it")
+
+        if new:
+            self._account.charge(new, check)
+        return protection
+
+    def _price_server_noise(self) -> Entry:
+        """Return the cost of one more update, which with correlated noise depends on how many came before."""
+        recipe = self._recipe
+        sent = sum(each.updates for each in self._account.read().values() if each.training == self._training)
+        shape = int(recipe.program.keywords["rounds"]), costs.is_synchronous(recipe.tables["program"])
+        before, after = (costs.cost_of_updates(recipe.privacy, count, *shape) for count in (sent, sent + 1))
+        return Entry.from_cost(self._training, today(), after._replace(times=after.times - before.times), updates=1)

@@ -1,0 +1,101 @@
+"""What a site knows about a training, and about the epsilon that it has spent."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict, Field
+
+State = Literal["offered", "asked", "refused", "accepted", "cancelled", "training", "ended", "failed"]
+
+
+class Training(BaseModel):
+    """A training, as a site knows it.
+
+    Args:
+        id: of its recipe.
+        name: in the server's queue.
+        purpose: as the recipe says.
+        state: "offered": not decided yet; "asked": a person has to decide; "cancelled": by the server, before it began
+            here; "training": since it has begun here.
+        why: the rules that it breaks, or the kind of error; the server reads it.
+        details: the whole error, which stays at the site.
+        decided_by: "rules", or who has approved or refused it.
+        approved_by: who has approved it, even if the rules have refused it afterwards.
+        offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
+        task: the kind of task.
+        named: the files, columns and pretrained models that the recipe names, by these words.
+        columns: of tables, those that the task has received.
+        withheld: the columns of these tables that it has not received.
+        models: the pretrained models that it has loaded.
+        rows: the number of samples that it trains on; None before the data are read.
+        people: behind these samples; None if no column tells them apart.
+        files: that the task has read, with the SHA-256 of each when the training began here.
+        accounted: the site's account has been kept since it began; version 0.3 kept none.
+        quorate: the version that has trained.
+        epsilon: the limit at which the training ends; None: it has no differential privacy.
+        warning: names in the rules that the training's files don't have.
+        readers: who can read what.
+        run: the folder below the home that holds its state and the model; "" before it has one.
+        measures: of the trained model.
+    """
+
+    model_config = ConfigDict(extra="ignore")
+
+    id: str
+    name: str
+    purpose: str = ""
+    state: State = "offered"
+    why: str = ""
+    details: str = ""
+    decided_by: str = ""
+    approved_by: str = ""
+    offered: str = ""
+    decided: str = ""
+    started: str = ""
+    ended: str = ""
+    task: str = ""
+    named: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    columns: tuple[str, ...] = ()
+    withheld: tuple[str, ...] = ()
+    models: tuple[str, ...] = ()
+    rows: int | None = None
+    people: int | None = None
+    files: dict[str, str] = Field(default_factory=dict)
+    accounted: bool = False
+    quorate: str = ""
+    epsilon: float | None = None
+    warning: str = ""
+    readers: dict[str, str] = Field(default_factory=dict)
+    run: str = ""
+    measures: dict[str, float | None] = Field(default_factory=dict)
+
+    @property
+    def approver(self) -> str:
+        """The person who has approved it; "" if nobody has."""
+        by_person = self.decided_by not in ("", "rules") and self.state != "refused"  # as version 0.3 recorded it
+        return self.approved_by or (self.decided_by if by_person else "")
+
+    @property
+    def can_be_checked_again(self) -> bool:
+        """Whether it may begin after all: a person's refusal holds until a person approves."""
+        return self.state in ("cancelled", "failed") or (self.state == "refused" and self.decided_by in ("", "rules"))
+
+
+@dataclass(frozen=True)
+class Spent:
+    """The epsilon that a site has spent.
+
+    Args:
+        total: The epsilon of all messages together.
+        before: By how much it exceeds the epsilon of the last 365 days alone.
+    """
+
+    total: float = 0.0
+    before: float = 0.0
+
+    @property
+    def year(self) -> float:
+        """The epsilon of the messages of the last 365 days."""
+        return self.total - self.before

@@ -1,0 +1,41 @@
+"""What the server learns about an error at a site. An error may quote a cell, so only the site's log has all of it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from quorate.core.errors import DataError, Forbidden, MissingFile, QuorateError, RecipeError
+from quorate.privacy.differential.budget import BudgetSpent
+from quorate.privacy.secure_aggregation import Refused
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site.violations import columns_of, files_of
+from quorate.tasks.data_gate import DataRefused
+
+_WITHOUT_DATA = (Forbidden, DataRefused, BudgetSpent, Refused)
+"""Errors whose text holds nothing of the site's data."""
+_KINDS = (
+    (MissingFile, "a file is missing"),
+    (DataError, "its data don't fit the recipe"),
+    (RecipeError, "a setting of the recipe doesn't fit its data or its installation"),
+    (QuorateError, "an error has occurred"),
+)
+
+
+def redact(error: QuorateError, recipe: Recipe) -> str:
+    """Return the kind of an error, and which of the recipe's own settings, files and columns it mentions."""
+    if isinstance(error, _WITHOUT_DATA):
+        return error.problem
+    task = recipe.tables["task"]
+    settings = [*task, *type(recipe.privacy).model_fields]
+    mentioned = [
+        *_find([*files_of(task), *columns_of(task)], r"[`/]{}`", error.problem),
+        *_find(settings, r"`{0}`|\b{0} = ", f"{error.problem} {error.hint}"),
+    ]
+    kind = next(text for each, text in _KINDS if isinstance(error, each))
+    about = f" ({', '.join(f'`{each}`' for each in dict.fromkeys(mentioned[:3]))})" if mentioned else ""
+    return f"{kind}{about}; the site's log has the details"
+
+
+def _find(names: Iterable[str], pattern: str, text: str) -> list[str]:
+    return [each for each in names if re.search(pattern.format(re.escape(each)), text)]
