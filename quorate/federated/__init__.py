@@ -91,12 +91,14 @@ class ClientFailure:
     Args:
         why: the reason, for `rounds.jsonl`.
         malicious: no correct client can have sent its message.
+        sent_nothing: the client itself has reported an error, in place of a reply.
     """
 
     client: int
     round: int
     why: str
     malicious: bool = False
+    sent_nothing: bool = False
 
 
 class NoClientsLeft(RunError):

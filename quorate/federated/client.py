@@ -29,6 +29,7 @@ from quorate.federated.algorithms import Algorithm, Outcome, Work
 from quorate.federated.baselines import train_locally
 from quorate.federated.client_measures import MEASURE, asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator, split
+from quorate.federated.example_checks import check_examples
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
@@ -194,8 +195,21 @@ class Client:
         privacy = privacy_of(self.uplink)
         if privacy is None or privacy.settings.example_clip_norm is None:
             return train([work for _, work in works])
+        if self._refusal_of_examples is not None:
+            return [self._refusal_of_examples] * len(works)
         gradient = self.training.gradient
         return [train_privately(gradient, work, privacy, task.client, task.request.round) for task, work in works]
+
+    @cached_property
+    def _refusal_of_examples(self) -> QuorateError | None:
+        """Why DP-SGD can't protect the examples of this task; None if it can."""
+        privacy = privacy_of(self.uplink)
+        assert privacy is not None
+        try:
+            check_examples(self.training, privacy.settings, self.settings.batch)
+        except QuorateError as error:
+            return error
+        return None
 
     def decode_broadcast(self, request: Request) -> dict[str, Tensor]:
         """Decode the tensors of a request.

@@ -110,7 +110,7 @@ class ClientManager:
 
     def candidates(self, excluded: Collection[int]) -> list[int]:
         """Return the clients that could be selected now, ascending, without some."""
-        found = self._affordable([client for client in self._server.present() if client not in excluded])
+        found = self._affordable([client for client in self._server.present() if client not in excluded], self._replies)
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
         known = self.model.known.samples
@@ -122,13 +122,14 @@ class ClientManager:
         least = least_samples(None)
         return [client for client in found if known.get(client, least) >= least]
 
-    def _affordable(self, clients: list[int]) -> list[int]:
-        """Return those of some clients whose own limits of epsilon allow another round."""
+    def _affordable(self, clients: list[int], drawn: int) -> list[int]:
+        """Return those of some clients whose own limits of epsilon allow a round that selects `drawn` of them."""
         accounts, among = self._accounts, len(clients)
         if accounts is None:
             return clients
         limits = {client: self._server.facts(client).get(OWN_LIMIT, math.inf) for client in clients}
-        return [each for each in clients if accounts.affords(each, limits[each], self._replies, among)]
+        kept = [each for each in clients if accounts.affords(each, limits[each], drawn, among)]
+        return kept if len(kept) == among else self._affordable(kept, drawn)  # the others are now selected more often
 
     def select(self, candidates: Sequence[int], count: int, round: int, requests: int) -> list[int]:
         """Select `count` candidates, or all if there are no more.
@@ -136,10 +137,17 @@ class ClientManager:
         Args:
             requests: sent before, so that no two selections of a run use the same random numbers.
         """
+        known = self.model.known
         if self._accounts is not None:
+            candidates, known = self._affordable(list(candidates), count), self._accounts.hide_statistics(known)
+            if not candidates:
+                raise NoClientsLeft(
+                    f"round {round + 1}: selecting {count} clients would exceed the `max_epsilon` of each one present",
+                    "raise `max_epsilon` in the clients' recipes, or lower `over_selection`; then `quorate resume`",
+                )
             self._accounts.selected(round, requests, count, len(candidates))
         rand = self._rand.fold("selection", round, requests)
-        return self.settings.selection(candidates, count, rand, self.model.known)
+        return self.settings.selection(candidates, count, rand, known)
 
     def request(self, round: int) -> Request:
         """Return the request of a round: the encoded broadcast, and the factor of the learning rate."""
@@ -243,9 +251,7 @@ class ClientManager:
 
     def send(self, clients: Sequence[int], request: Request) -> None:
         """Send a request to clients; a slow one receives the number of steps that it can do before the deadline."""
-        if self._accounts is not None and clients:
-            facts = {client: self._server.facts(client).get("samples", 0.0) for client in clients}
-            self._accounts.asked(request.round, facts)
+        self.charge(clients, request.round)
         request = self.protected(request)
         limits = {client: self._step_limit(client) for client in clients}
         for client in clients:
@@ -257,6 +263,17 @@ class ClientManager:
         for steps in sorted({limit for limit in limits.values() if limit is not None}):
             slow = [client for client in clients if limits[client] == steps]
             self._server.ask(slow, replace(request, numbers={**request.numbers, "steps": float(steps)}))
+
+    def charge(self, clients: Sequence[int], round: int, resumed: bool = False) -> None:
+        """Charge clients that add noise themselves for a training request, before it is sent.
+
+        Args:
+            resumed: They had a request when the server stopped.
+        """
+        if self._accounts is not None and clients:
+            known = self.model.known.samples
+            samples = {each: self._server.facts(each).get("samples", known.get(each, 0.0)) for each in clients}
+            self._accounts.asked(round, samples, resumed)
 
     def _step_limit(self, client: int) -> int | None:
         """Return the number of steps that a client does at most; None for all."""
@@ -323,6 +340,8 @@ class ClientManager:
 
     def client_failed(self, failure: ClientFailure) -> None:
         """Remember why a client failed, for the error that ends a run."""
+        if self._accounts is not None and failure.sent_nothing:
+            self._accounts.keep_charge(failure.round, failure.client)
         self._failures = [*self._failures, f"client {failure.client}: {failure.why}"][-_REASONS:]
 
     def no_clients_left(self, rounds: int) -> NoClientsLeft:

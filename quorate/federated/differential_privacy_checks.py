@@ -9,10 +9,13 @@ from quorate.core.registry import name_of
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
+from quorate.federated.algorithms import Algorithm
 from quorate.federated.private_mean import SAMPLINGS, selection_name
 from quorate.federated.private_updates import privacy_of, protects_clients
+from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.differential.accounting import import_accounting
+from quorate.privacy.differential.discrete_noise import part_deviation
 
 _CLIP = "clip_norm = 1.0 in [privacy]"
 _ONE_UPDATE = ("fed_avg", "fed_prox", "fed_per", "fed_rep", "fed_sgd", "ditto")
@@ -61,7 +64,42 @@ def check_differential_privacy(
     return tuple(lines)
 
 
+def check_encoding(protected: ProtectedUpdates, terms: int) -> None:
+    """Refuse integers of secure aggregation that are too coarse for clipped updates and their noise.
+
+    Args:
+        terms: The number of updates in a sum, times their largest weight.
+
+    Raises:
+        RecipeError: with what to change.
+    """
+    chosen, entries = protected.settings, len(protected.words[0])
+    if not chosen.noise_multiplier or chosen.clip_norm is None:
+        return
+    levels = protected.encodings(terms)[0].levels
+    if chosen.noise == "distributed":
+        part_deviation(
+            chosen.noise_multiplier, chosen.clip_norm, levels / chosen.clip_norm, entries, chosen.min_clients
+        )
+    elif entries > levels**2:
+        raise RecipeError(
+            f"with `bits` = {chosen.bits}, rounding the {entries:,} entries of an update can make it"
+            f" {math.sqrt(1 + entries / 4 / levels**2):.2g} times as long as `clip_norm`, which the noise is made for",
+            f"bits = {2 * chosen.bits} in [privacy]" if chosen.bits < 32 else "fewer clients in a sum",
+        )
+
+
+def _algorithm_name(algorithm: Algorithm) -> str:
+    """Return the name of an algorithm; that of a user's class has its module, so that it equals no built-in one's."""
+    kind = type(algorithm)
+    is_built_in = kind.__module__ == f"{Algorithm.__module__}.{name_of(algorithm)}"
+    return name_of(algorithm) if is_built_in else f"{name_of(algorithm)}:{kind.__name__}"
+
+
 def _check_numbers(chosen: PrivacySettings) -> None:
+    for name, value in chosen:
+        if name.endswith(("clip_norm", "noise_multiplier")) and value == math.inf:
+            raise RecipeError(f"`{name}` must be a finite number; got inf", f"{name} = 1.0 in [privacy]")
     if chosen.noise_multiplier and chosen.clip_norm is None:
         raise RecipeError(
             f"`noise_multiplier` = {chosen.noise_multiplier:g} without `clip_norm` protects nobody: one update could"
@@ -87,11 +125,16 @@ def _check_numbers(chosen: PrivacySettings) -> None:
 
 
 def _check_examples(settings: RoundSettings, chosen: PrivacySettings) -> None:
-    if name_of(settings.algorithm) not in _ONE_TRAINING:
+    if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_TRAINING:
         raise RecipeError(
-            f"`example_clip_norm` counts the steps of one local training a round, but `{name_of(settings.algorithm)}`"
+            f"`example_clip_norm` counts the steps of one local training a round, but `{algorithm}`"
             " may train differently",
             'name = "fed_avg" in [algorithm]',
+        )
+    if selection_name(settings.selection) == "power_of_choice":
+        raise RecipeError(
+            "`power_of_choice` selects clients by their losses, which DP-SGD keeps secret because they have no noise",
+            'name = "uniform" in [selection]',
         )
     if settings.audits:
         raise RecipeError("`audits` can't recompute updates with random noise", "audits = 0")
@@ -103,7 +146,7 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
             "`clip_norm` bounds a client's share of a mean, but it can move another aggregate by more",
             'name = "mean" in [aggregator]',
         )
-    if (algorithm := name_of(settings.algorithm)) not in _ONE_UPDATE:
+    if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_UPDATE:
         raise RecipeError(
             f"`{algorithm}` computes more from its clients than the mean of their updates, which `clip_norm` bounds",
             'name = "fed_avg" in [algorithm]',
@@ -129,6 +172,11 @@ def _check_clients(
             'noise = "distributed" gives each client a part of the noise, and only secure aggregation keeps the server'
             " from reading an update with its part alone",
             'secure_aggregation = true in [privacy], or noise = "local"',
+        )
+    if chosen.noise == "local" and chosen.secure_aggregation:
+        raise RecipeError(
+            'noise = "local" makes updates longer than secure aggregation can encode, which ends at `clip_norm`',
+            'noise = "distributed" in [privacy], which needs less noise; or secure_aggregation = false',
         )
     if settings.audits and chosen.noise in ("local", "distributed"):
         raise RecipeError("`audits` can't recompute updates with random noise", "audits = 0")

@@ -9,14 +9,15 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import RecipeError, RunError
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.federated.client_selection import Selection
+from quorate.federated.client_selection import ClientStatistics, Selection
 from quorate.federated.private_updates import example_charge, privacy_of, protects_clients, steps_of
 from quorate.privacy import Privacy
 from quorate.privacy.differential.accounting import Release, Sampling, epsilon, total
@@ -24,7 +25,7 @@ from quorate.privacy.differential.budget import Budget
 from quorate.privacy.differential.clipping import AdaptiveClipping, clip_factor
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.differential.noise import add_gaussian
-from quorate.privacy.differential.tree_noise import add_tree_noise
+from quorate.privacy.differential.tree_noise import add_tree_noise, next_sensitivity, sensitivity
 from quorate.training.training import Training
 
 SAMPLINGS: Mapping[str, Sampling] = {"poisson": "poisson", "uniform": "fixed"}
@@ -35,8 +36,13 @@ _KEY_BYTES = 32
 
 
 def selection_name(selection: Selection) -> str:
-    """Return the name of a selection, whose settings may be filled in."""
-    return str(getattr(getattr(selection, "func", selection), "__name__", "?"))
+    """Return the name of a selection, whose settings may be filled in.
+
+    A user's function is named with its module: the accountant must not take it for the built-in one of that name.
+    """
+    function = getattr(selection, "func", selection)
+    name, module = str(getattr(function, "__name__", "?")), getattr(function, "__module__", "?")
+    return name if module == f"{Selection.__module__}.{name}" else f"{module}:{name}"
 
 
 class PrivateMean:
@@ -145,12 +151,20 @@ class Accounts:
         self._privacy, self._settings = privacy, privacy.settings
         self._sampling = SAMPLINGS.get(selection_name(selection))
         self._rounds, self._batch, self._epochs = rounds, batch, epochs
+        self._unused = set[tuple[int, int]]()
+        """Rounds and clients with a charge that has paid for no reply."""
 
     @property
     def _budget(self) -> Budget:
         budget = self._privacy.budget
         assert budget is not None, "an engine runs a recipe with differential privacy without a ledger"
         return budget
+
+    def hide_statistics(self, known: ClientStatistics) -> ClientStatistics:
+        """Return what a selection may know: the model must not depend on numbers that have no noise."""
+        if protects_clients(self._privacy):
+            return replace(known, losses={}, samples={})
+        return replace(known, losses={}) if self._settings.example_noise_multiplier else known
 
     def affords(self, client: int, limit: float, drawn: int, among: int) -> bool:
         """Return whether a client's epsilon stays within its own limit in the next round, if the server adds noise.
@@ -167,9 +181,16 @@ class Accounts:
             return True
         if limit >= (settings.max_epsilon or sys.float_info.max):  # the run ends before
             return True
-        sampling = self._sampling if settings.noise == "central" else None
-        release = Release(settings.noise_multiplier, sampling or "none", min(drawn, among), among)
-        return epsilon(total(budget.ledger.spent(budget.clients[client]), {release: 1}), settings.delta) <= limit
+        name, noise = budget.clients[client], settings.noise_multiplier
+        more: dict[Release, float]
+        if settings.noise == "tree":
+            rounds = budget.ledger.tree_rounds(budget.run, name, noise)
+            more = {
+                Release(noise): next_sensitivity(rounds, self._rounds) ** 2 - sensitivity(rounds, self._rounds) ** 2
+            }
+        else:
+            more = {Release(noise, self._sampling or "none", min(drawn, among), among): 1}
+        return epsilon(total(budget.ledger.spent(name), more), settings.delta) <= limit
 
     def selected(self, round: int, draw: int, drawn: int, among: int) -> None:
         """Charge everybody for a selection of clients: any of them may have been drawn.
@@ -184,12 +205,19 @@ class Accounts:
             release = Release(self._settings.noise_multiplier, self._sampling, min(drawn, among), among)
             self._budget.charge(round, draw, [Charge(release)])
 
-    def asked(self, round: int, clients: Mapping[int, float]) -> None:
+    def asked(self, round: int, clients: Mapping[int, float], resumed: bool = False) -> None:
         """Charge clients that protect themselves, before they are asked to train.
 
         Args:
             clients: their numbers of samples.
+            resumed: they had a request when the server stopped. Real clients may reply with new noise; a simulation
+                continues the requests that it has paid for.
         """
+        paid = {client for client in clients if (round, client) in self._unused}
+        self._unused -= {(round, client) for client in paid}
+        clients = {client: samples for client, samples in clients.items() if client not in paid}
+        if not clients or (resumed and (self._privacy.budget is None or self._privacy.budget.repeatable)):
+            return
         charges = list[Charge]()
         if protects_clients(self._privacy) and self._settings.noise in ("local", "distributed"):
             release = Release(self._settings.noise_multiplier)
@@ -201,13 +229,33 @@ class Accounts:
         if charges:
             self._budget.charge(round, min(clients), charges)
 
+    def keep_charge(self, round: int, client: int) -> None:
+        """Let the charge for a request that a client has failed at, and sent nothing for, pay for its next attempt."""
+        self._unused = {each for each in self._unused if each[0] >= round} | {(round, client)}
+
     def used(self, round: int, clients: Sequence[int]) -> None:
-        """Charge clients for a sum with correlated noise.
+        """Charge clients for a sum with correlated noise, or for a second sum of a round with central noise.
 
         Args:
             clients: one number for each update, so that a client may appear twice.
+
+        Raises:
+            RunError: if the correlated noise of this round has been released with another sum.
         """
-        if protects_clients(self._privacy) and self._settings.noise == "tree":
-            release = Release(self._settings.noise_multiplier)
-            charge = Charge(release, tuple(str(client) for client in clients), tree=self._rounds)
-            self._budget.charge(round, 0, [charge])
+        if not protects_clients(self._privacy) or self._settings.noise not in ("central", "tree"):
+            return
+        budget = self._budget
+        last = budget.ledger.last_round(budget.run)
+        is_repeated = not budget.repeatable and last is not None and last > round
+        if self._settings.noise == "central":
+            if is_repeated:  # its clients were selected before the backup was made
+                budget.charge(round, 0, [Charge(each) for each in budget.ledger.selections(budget.run, round)])
+            return
+        if is_repeated:
+            raise RunError(
+                f"the ledger `{budget.ledger.path}` shows that this run has completed round {round + 1} before; with"
+                ' noise = "tree" it would get the same noise again, and the difference of both models would have none',
+                "restore the newest copy of the run's folder, or begin a new run",
+            )
+        release = Release(self._settings.noise_multiplier)
+        budget.charge(round, 0, [Charge(release, tuple(str(client) for client in clients), tree=self._rounds)])

@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import NOT_FINITE, QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import LocalWork, Trained, train
@@ -19,7 +19,10 @@ from quorate.privacy.differential.clipping import clip_factor, joint_norm
 from quorate.privacy.differential.discrete_noise import add_discrete_gaussian, part_deviation
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.differential.noise import add_gaussian
+from quorate.privacy.fixed_point import FixedPoint
 from quorate.training.gradient import Gradient
+
+_SHORTER = 1 - 2.0**-20  # margin by which an update is shortened if rounding has made it too long
 
 
 def privacy_of(exchange: Exchange | None) -> Privacy | None:
@@ -46,6 +49,9 @@ def private_updates(
     """Return a client's updates (d,), clipped together and maybe with noise, if that is the client's part.
 
     Where the server reads each update, it clips them itself: compression could lengthen them.
+
+    Raises:
+        QuorateError: if an update is not finite, or the client has spent its privacy budget.
     """
     if privacy is None or (clip_norm := privacy.settings.clip_norm) is None:
         return updates
@@ -54,7 +60,10 @@ def private_updates(
     if privacy.protocol is None and not local:
         return updates
     dense = {name: materialized(update) for name, update in sorted(updates.items())}
-    factor = clip_factor(joint_norm(dense.values()), clip_norm)
+    norm = joint_norm(dense.values())
+    if local and not math.isfinite(norm):  # noise would not hide which entries these are
+        raise RunError("the update holds NaN or infinity", NOT_FINITE)
+    factor = clip_factor(norm, clip_norm)
     if factor == 1 and not local:
         return dense
     dense = {name: update * factor for name, update in dense.items()}
@@ -64,6 +73,26 @@ def private_updates(
         for update in dense.values():
             add_gaussian(update, settings.noise_multiplier * clip_norm, random)
     return dense
+
+
+def encode_clipped(
+    encoding: FixedPoint, update: Tensor, weight: float, generator: torch.Generator | None, exchange: Exchange
+) -> Tensor:
+    """Return an update (d,) as integers for secure aggregation, no longer than its noise is calibrated for.
+
+    Rounding lengthens a clipped update. Distributed noise allows for sqrt(d) / 2 units more, the server's for none.
+
+    Args:
+        weight: See `FixedPoint.encode`, also for `generator`.
+    """
+    words, privacy = encoding.encode(update, weight, generator), privacy_of(exchange)
+    if privacy is None or not protects_clients(privacy):
+        return words
+    longest = encoding.levels + (math.sqrt(len(update)) / 2 if privacy.settings.noise == "distributed" else 0.0)
+    while (norm := joint_norm([words.double()])) > longest:
+        weight *= _SHORTER * (longest / norm) ** 2
+        words = encoding.encode(update, weight, generator)
+    return words
 
 
 def add_part_of_noise(words: Tensor, units: float, exchange: Exchange, client: int, round: int) -> None:
@@ -80,14 +109,17 @@ def add_part_of_noise(words: Tensor, units: float, exchange: Exchange, client: i
         return
     settings = privacy.settings
     assert settings.clip_norm is not None
-    charge(privacy, client, round, Charge(Release(settings.noise_multiplier), (str(client),)))
     noise = part_deviation(settings.noise_multiplier, settings.clip_norm, units, len(words), settings.min_clients)
+    charge(privacy, client, round, Charge(Release(settings.noise_multiplier), (str(client),)))
     add_discrete_gaussian(words, noise, privacy.randomness("update", client, round))
 
 
 def hides_losses(privacy: Privacy | None) -> bool:
-    """Return whether clients protect themselves from the server, and so don't report their losses."""
-    return protects_clients(privacy) and privacy is not None and privacy.settings.noise in ("local", "distributed")
+    """Return whether clients add noise against the server, and so don't report their losses, which have none."""
+    if privacy is None:
+        return False
+    adds_noise = protects_clients(privacy) and privacy.settings.noise in ("local", "distributed")
+    return adds_noise or privacy.settings.example_noise_multiplier > 0
 
 
 def charge(privacy: Privacy, client: int, round: int, what: Charge) -> None:
@@ -119,6 +151,8 @@ def train_privately(
     batch = len(shard) if work.batch == "full" else min(work.batch, len(shard))
     try:
         check_model(gradient.objective.model)
+        if settings.example_noise_multiplier:
+            _require_distinct(shard)
         charge(privacy, client, round, example_charge(privacy, client, len(shard), batch, steps))
         batches = poisson_batches(shard, steps, batch, random)
         noise = settings.example_noise_multiplier
@@ -126,6 +160,14 @@ def train_privately(
         return train(private, gradient.layout, replace(work, orders=private.marked(batches), batch="full"))
     except QuorateError as error:
         return error
+
+
+def _require_distinct(shard: Tensor) -> None:
+    if len(shard.unique()) < len(shard):
+        raise RecipeError(
+            "DP-SGD protects an example that is in a step once at most, but this local training repeats examples",
+            "give each example once, and leave out samplers that draw with replacement",
+        )
 
 
 def example_charge(privacy: Privacy, client: int, samples: int, batch: int, steps: int) -> Charge:

@@ -25,7 +25,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.algorithms import Algorithm, Averaging
 from quorate.federated.client_measures import MEASURE
-from quorate.federated.private_updates import add_part_of_noise, equal_weights, privacy_of
+from quorate.federated.private_updates import add_part_of_noise, encode_clipped, equal_weights, privacy_of
 from quorate.privacy.differential.discrete_noise import noise_terms
 from quorate.privacy.fixed_point import DTYPES, FixedPoint, MultiplePrecision
 from quorate.privacy.secure_aggregation import KINDS, MEMBERS, Participant, Refused, SecureAggregation, Words
@@ -185,7 +185,8 @@ class ProtectedUpdates:
         summed = [numbers["loss"], numbers.get(MEASURE, 0.0), float(MEASURE in numbers)][: self._numbers]
         own_numbers = torch.tensor(summed).clamp(-_LOSS_LIMIT, _LOSS_LIMIT)
         digits = MultiplePrecision(losses.terms).encode(buffers, weight).view(-1)
-        words = entries.encode(flat, weight, generator), torch.cat([losses.encode(own_numbers, weight), digits])
+        encoded = encode_clipped(entries, flat, weight, generator, self.uplink)
+        words = encoded, torch.cat([losses.encode(own_numbers, weight), digits])
         if self.settings.noise == "distributed":
             add_part_of_noise(words[0], entries.levels / entries.limit, self.uplink, own.number, request.round)
         protected = self.protocol.protect(words, {name: request.tensors[name] for name in self.announcement}, own)

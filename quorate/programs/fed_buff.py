@@ -167,6 +167,7 @@ class _Buffer:
         for reply in self._replies:
             if self.busy.get(reply.client) == reply.round:
                 del self.busy[reply.client]
+        self._clients.charge(sorted(self.busy), version, resumed=True)
         server.ask(sorted(self.busy), self._clients.protected(request))
         self._received = set(server.asked(version))
         self.busy |= dict.fromkeys(self._received & self.busy.keys(), version)

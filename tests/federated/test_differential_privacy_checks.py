@@ -8,6 +8,7 @@ pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differenti
 
 NOISE = {"clip_norm": 1.0, "noise_multiplier": 1.0}
 SUMS = {**NOISE, "secure_aggregation": True}
+EXAMPLES = {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,9 @@ SUMS = {**NOISE, "secure_aggregation": True}
         ({"privacy": NOISE, "selection": {"name": "power_of_choice"}}, "by their data", '"poisson"'),
         ({"privacy": NOISE, "selection": {"name": "by_speed", "within": 9.0}}, "selected at random", '"tree"'),
         ({"privacy": {**NOISE, "noise": "distributed"}}, "only secure aggregation keeps", "secure_aggregation = true"),
+        ({"privacy": {**SUMS, "noise": "local"}}, "longer than secure aggregation can encode", '"distributed"'),
+        ({"privacy": {**NOISE, "clip_norm": float("inf")}}, "must be a finite number", "clip_norm = 1.0"),
+        ({"privacy": EXAMPLES, "selection": {"name": "power_of_choice"}}, "by their losses", '"uniform"'),
         ({"privacy": NOISE, "program": {"late": "buffer"}}, "may hold two of a client", 'late = "drop"'),
         ({"selection": {"name": "poisson"}}, "only synchronous rounds with noise", '"uniform"'),
         ({"privacy": SUMS, "selection": {"name": "poisson"}}, "fewer clients than secure aggregation", '"uniform"'),
@@ -71,3 +75,11 @@ def test_programs_that_would_ignore_the_table_are_refused(tmp_path):
     path.write_text(text.replace('"federated"', '"synchronous_sgd"').replace("[program]", "[program]\nsteps = 3"))
     with pytest.raises(RecipeError, match=r"no use for \[privacy\]"):
         load(path)
+
+
+def test_a_user_s_selection_is_not_taken_for_the_built_in_one_of_its_name(tmp_path):
+    (tmp_path / "own_selection.py").write_text(
+        "def uniform(candidates, count, rand, known):\n    return candidates[:count]\n"
+    )
+    with pytest.raises(RecipeError, match="needs clients that are selected at random"):
+        load(write_federated(tmp_path, {"privacy": NOISE, "selection": {"name": "own_selection.py:uniform"}}))

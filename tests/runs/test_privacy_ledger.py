@@ -1,6 +1,7 @@
 """Whole runs with differential privacy."""
 
 import json
+import math
 import os
 import re
 
@@ -118,6 +119,11 @@ def test_all_clients_together_move_the_model_by_the_clipping_norm_at_most(tmp_pa
 def test_examples_are_protected_on_the_clients(tmp_path):
     done = run(tmp_path, "run", {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": 2.0}})
     assert 0 < done["metrics"]["example_epsilon"] < 50
+    lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    assert all(line.get("loss") is None or math.isnan(line["loss"]) for line in lines)
+    text = "\n".join(summary(done, run_folder.read(tmp_path / "run")))
+    assert "protects one sample" in text
+    assert "not covered by epsilon: numbers of samples" in text
 
 
 def test_an_asynchronous_server_charges_clients_for_correlated_noise(tmp_path):

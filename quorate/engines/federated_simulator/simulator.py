@@ -170,7 +170,7 @@ class FederationSimulator:
                 hint = f"; {pending.result.hint}" if pending.result.hint else ""
                 why = f"it failed: {pending.result.problem}{hint}"
             self._rounds.failed(client, why)
-            return ClientFailure(client, round, why)
+            return ClientFailure(client, round, why, sent_nothing=pending.phase != Phase.LOST)
         memory, reply = pending.result
         self._replies[client, round, reply.kind] = memory, pending.request
         self._rounds.replied(reply.bytes)

@@ -212,7 +212,7 @@ class Nodes:
         try:
             header, content = read_record(message.content, (ReplyHeader, Failed))
             if isinstance(header, Failed):
-                self._fail(request, f"it failed: {header.why}")
+                self._fail(request, f"it failed: {header.why}", sent_nothing=True)
                 return
             reply = cast(ReplyHeader, header)
             if (reply.id, reply.round, reply.what) != (expected.id, expected.round, expected.what):
@@ -241,9 +241,9 @@ class Nodes:
             elif now - request.since > settings.answer:
                 self._fail(request, f"it has not replied for {settings.answer:g} seconds")
 
-    def _fail(self, request: PendingRequest, why: str, malicious: bool = False) -> None:
+    def _fail(self, request: PendingRequest, why: str, malicious: bool = False, sent_nothing: bool = False) -> None:
         request.settled = True
-        self.replies.append(ClientFailure(request.client, request.header.round, why[:_REASON], malicious))
+        self.replies.append(ClientFailure(request.client, request.header.round, why[:_REASON], malicious, sent_nothing))
 
 
 def _reason(message: Any) -> str:

@@ -216,7 +216,7 @@ class Servicer:
             self._sessions.client_failed(session, f"it has ended: {header.why}")
         elif isinstance(header, Failed) and request is not None and request.id == header.id:
             self._sessions.report_problem(session, f"failed in round {request.round + 1}", header.why)
-            self._sessions.client_failed(session, f"it failed: {header.why}")
+            self._sessions.client_failed(session, f"it failed: {header.why}", sent_nothing=session.reply is None)
         elif isinstance(header, peers.expected(session.number)):
             session.bytes_from_peers += peers.handle(session.number, header, self._identity.ca)
         reply = session.reply

@@ -321,10 +321,12 @@ class ClientSessions:
             before.stop_receiving()
         self.changed.set()
 
-    def client_failed(self, session: ClientSession, why: str, violation: bool = False) -> None:
-        """Stop waiting for a client's reply."""
+    def client_failed(
+        self, session: ClientSession, why: str, violation: bool = False, sent_nothing: bool = False
+    ) -> None:
+        """Stop waiting for a client's reply; see `ClientFailure`."""
         if session.request is not None and not session.request.replied:
-            self.replies.append(ClientFailure(session.number, session.request.round, why, violation))
+            self.replies.append(ClientFailure(session.number, session.request.round, why, violation, sent_nothing))
             self.drop_request(session.number, why)
 
     def report_problem(self, session: ClientSession, what: str, why: str) -> None:

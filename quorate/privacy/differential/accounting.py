@@ -8,6 +8,8 @@ Epsilon depends on how clients are sampled, and on what "neighbouring" means:
   2019), for data sets in which one client is replaced by another one. That moves the sum by up to twice the clipping
   norm, so that the same noise counts half.
 - No sampling at random: PLD of the Gaussian mechanism, without any amplification, for a client's presence.
+
+All three bound the difference to a run in which one client's updates are zero, which is what a reported epsilon claims.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ class Release(NamedTuple):
 _PLAIN = Release(1.0)
 _INTERVAL, _FINE_TO = 1e-4, 0.5  # of privacy losses, for noise multipliers from 0.5 on
 _LEAST_NOISE = 0.3  # below, epsilon is meaningless, and slow to compute
+_NO_NOISE = 1e-3  # below, epsilon is in the hundred thousands
+_ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 64)  # of Renyi divergences; integers are quick to compute
 
 
 def normalized(releases: Mapping[Release, float]) -> dict[Release, float]:
@@ -54,7 +58,7 @@ def normalized(releases: Mapping[Release, float]) -> dict[Release, float]:
     for release, count in releases.items():
         if release.sampling == "none" or release.drawn >= release.among:
             noise = release.noise_multiplier
-            release, count = _PLAIN, count / noise**2 if noise else math.inf * bool(count)
+            release, count = _PLAIN, count / noise**2 if noise else math.inf if count else 0
         if count:
             found[release] = found.get(release, 0) + count
     return found
@@ -92,7 +96,7 @@ def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
     for release, count in fixed.items():
         gaussian = accounting.GaussianDpEvent(release.noise_multiplier / 2)
         event = accounting.SampledWithoutReplacementDpEvent(release.among, math.ceil(release.drawn), gaussian)
-        accountant.compose(event, int(count))
+        accountant.compose(event, math.ceil(count))
     if plain := others.pop(_PLAIN, 0):
         accountant.compose(accounting.GaussianDpEvent(plain**-0.5 / 2))
     if not others:
@@ -103,11 +107,15 @@ def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
 def _by_pld(releases: Mapping[Release, float], delta: float, relation: Any) -> float:
     """Return what `dp_accounting.pld.PLDAccountant` does; the distribution of a single release is computed once."""
     composed, single = None, [Release(n**-0.5) if each == _PLAIN else each for each, n in releases.items()]
+    if any(each.noise_multiplier < _NO_NOISE for each in single):  # distributions overflow: ignore the sampling
+        precision = sum(count / release.noise_multiplier**2 for release, count in releases.items())
+        sensitivity = 2 if relation == import_accounting().NeighboringRelation.REPLACE_ONE else 1
+        return float(import_accounting().get_epsilon_gaussian(precision**-0.5 / sensitivity, delta))
     # Losses grow with the inverse square of the noise: equal steps would take minutes for little of it.
     interval = _INTERVAL * max(1.0, *((_FINE_TO / each.noise_multiplier) ** 2 for each in single))
     for (release, count), first in zip(releases.items(), single, strict=True):
         one = _distribution(first, relation, interval)
-        several = one if release == _PLAIN else one.self_compose(int(count))
+        several = one if release == _PLAIN else one.self_compose(math.ceil(count))
         composed = several if composed is None else composed.compose(several)
     return float(composed.get_epsilon_for_delta(delta)) if composed is not None else 0.0
 
@@ -145,11 +153,8 @@ def import_accounting() -> Any:
 def largest_epsilon(spent: Mapping[str, Mapping[Release, float]], delta: float) -> tuple[float, str]:
     """Return the largest epsilon of several clients, and the name of its client; (0, "") without clients.
 
-    If they differ in how their data were sampled, then only the epsilon of three is computed: of those with the largest
-    sum of rate^2 exp(noise^-2), which orders them in the limit of many releases.
-
-    Source: Bu, Dong, Long and Su, "Deep learning with Gaussian differential privacy", Harvard Data Science Review 2020,
-    corollary 4.
+    A client is skipped only if it can't exceed the largest epsilon found so far: it has a part of another client's
+    releases, or a quick upper bound is below that epsilon.
 
     Args:
         spent: the releases of each client, normalized.
@@ -158,16 +163,38 @@ def largest_epsilon(spent: Mapping[str, Mapping[Release, float]], delta: float) 
     for client, releases in spent.items():
         sampled = frozenset(item for item in releases.items() if item[0] != _PLAIN)
         worst[sampled] = max(worst.get(sampled, (-1.0, "")), (releases.get(_PLAIN, 0.0), client))
+    bounds = {
+        client: _upper_bound(spent[client], delta) if len(worst) > 1 else math.inf for _, client in worst.values()
+    }
+    largest, computed = (0.0, ""), list[Mapping[Release, float]]()
+    for client in sorted(bounds, key=lambda each: (bounds[each], sum(spent[each].values()), each), reverse=True):
+        if bounds[client] < largest[0]:
+            break
+        own = spent[client]
+        if not any(all(count <= other.get(each, 0) for each, count in own.items()) for other in computed):
+            largest = max(largest, (epsilon(own, delta), client))
+            computed.append(own)
+    return largest
 
-    def cost(sampled: frozenset[tuple[Release, float]]) -> float:
-        costs = (
-            count * (each.drawn / each.among) ** 2 * math.exp(min(700, (each.noise_multiplier or 1e-9) ** -2))
-            for each, count in sampled
-        )
-        return worst[sampled][0] + sum(costs)
 
-    chosen = [worst[sampled][1] for sampled in sorted(worst, key=cost, reverse=True)[:3]]
-    return max(((epsilon(spent[client], delta), client) for client in chosen), default=(0.0, ""))
+def _upper_bound(releases: Mapping[Release, float], delta: float) -> float:
+    """Return an upper bound of the epsilon of releases, by Renyi differential privacy; inf if there is no quick one."""
+    used = normalized(releases)
+    if math.inf in used.values() or any(each.sampling == "fixed" or not each.noise_multiplier for each in used):
+        return math.inf
+    if not used:
+        return 0.0
+    divergences = sum(count * _renyi_divergences(release) for release, count in used.items())
+    return float(import_accounting().rdp.compute_epsilon(_ORDERS, divergences, delta)[0])
+
+
+@lru_cache(maxsize=4096)
+def _renyi_divergences(release: Release) -> Any:
+    """Return the Renyi divergences of a release with Poisson sampling or none, one for each of `_ORDERS`."""
+    accounting = import_accounting()
+    gaussian = accounting.GaussianDpEvent(release.noise_multiplier)
+    event = accounting.PoissonSampledDpEvent(release.drawn / release.among, gaussian)
+    return accounting.rdp.RdpAccountant(_ORDERS).compose(event).rdp
 
 
 def possible_repetitions(

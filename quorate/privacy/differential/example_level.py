@@ -2,6 +2,7 @@
 
 This protects each example of a client, while noise on updates protects the client as a whole. The accountant assumes
 that examples are drawn by Poisson sampling, so `poisson_batches` draws them so, instead of shuffling them.
+Each example is read, collated and passed through model and loss by itself, so that it can't change another's gradient.
 
 Source: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep learning with differential privacy", CCS 2016,
 algorithm 1.
@@ -10,7 +11,7 @@ algorithm 1.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -23,8 +24,10 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.global_generators import seeded
+from quorate.core.prng import Rand
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
+from quorate.tasks import Data
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
@@ -48,6 +51,61 @@ def check_model(model: nn.Module) -> None:
                 f" {kind}, which mixes the examples of a batch",
                 f"replace it by torch.nn.GroupNorm({groups}, {channels})",
             )
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+            raise RecipeError(
+                f"the model's `{name}` has `max_norm`, so that it rescales the rows that examples look up, which"
+                " `example_clip_norm` does not limit",
+                "leave out `max_norm`",
+            )
+
+
+def take_examples(data: Data, indices: Tensor, rand: Rand, stream: Sequence[str | int]) -> list[tuple[Any, Tensor]]:
+    """Return the inputs and targets of examples, in batches of equal shapes.
+
+    A `collate_fn` receives one example at a time: padding or mixup would let one example change all others.
+
+    Args:
+        indices: (b,), positions in the data.
+
+    Raises:
+        RecipeError: if one example becomes several samples, each of which would be clipped by itself.
+    """
+    if data.in_memory:
+        return [data.take(indices, rand, stream)]
+    groups = dict[Hashable, list[tuple[Any, Tensor]]]()
+    for index in indices.tolist():
+        x, y = data.take(torch.tensor([index]), rand, stream)
+        shapes = _shapes((x, y))
+        if lengths := {shape[0] if shape else 0 for shape in shapes} - {1}:
+            raise RecipeError(
+                f"DP-SGD clips the gradient of each example, but example {index} becomes {max(lengths)} samples",
+                "let `collate_fn` return tensors whose first dimension is the number of examples",
+            )
+        groups.setdefault(shapes, []).append((x, y))
+    return [_concatenate(group) for group in groups.values()]
+
+
+def _shapes(value: Any) -> tuple[torch.Size, ...]:
+    """Return the shapes of all tensors in a value."""
+    if isinstance(value, Tensor):
+        return (value.shape,)
+    parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, tuple | list) else ()
+    return tuple(shape for part in parts for shape in _shapes(part))
+
+
+def _concatenate(values: Sequence[Any]) -> Any:
+    """Join batches of equal structure."""
+    first = values[0]
+    if isinstance(first, Tensor):
+        return torch.cat(list(values))
+    if isinstance(first, Mapping):
+        return {name: _concatenate([each[name] for each in values]) for name in first}
+    if isinstance(first, tuple | list):
+        return tuple(_concatenate(parts) for parts in zip(*values, strict=True))
+    raise RecipeError(
+        f"DP-SGD needs inputs and targets that are tensors, but a batch holds a `{type(first).__name__}`",
+        "let `collate_fn` return tensors only",
+    )
 
 
 def poisson_batches(shard: Tensor, steps: int, batch: int, random: Randomness) -> list[Tensor]:
@@ -90,9 +148,8 @@ class PrivateGradient:
         Raises:
             TaskError: if the model can't be vectorised, or its loss is not finite.
         """
-        indices = batch.indices[1:]
-        x, y = self.gradient.data.take(indices if len(indices) else batch.indices, batch.rand, batch.stream)
-        return self.of_examples(parameters, _part(x, slice(len(indices))), y[: len(indices)])
+        groups = take_examples(self.gradient.data, batch.indices[1:], batch.rand, batch.stream)
+        return self._of_groups(parameters, groups)
 
     def of_examples(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[float, Tensor]:
         """Return loss and gradient of examples.
@@ -101,27 +158,33 @@ class PrivateGradient:
             x: inputs (b, ...): a tensor, or several in a tuple or mapping.
             y: labels (b, ...).
         """
-        total, losses = torch.zeros_like(parameters), 0.0
-        objective, count = self.gradient.objective, len(y)
+        return self._of_groups(parameters, [(x, y)])
+
+    def _of_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
+        """Return loss and gradient of the examples of one step, which are given in several batches."""
+        total, losses, given = torch.zeros_like(parameters), 0.0, parameters.clone()
+        objective, count = self.gradient.objective, sum(len(y) for _, y in groups)
         if objective.no_peek is not None:
             raise RecipeError(
                 "distance correlation compares the samples of a batch, but the gradient of each example is clipped by"
                 " itself",
                 "leave out [distance_correlation], or `example_clip_norm` in [privacy]",
             )
-        piece = (
-            max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
-            if count
-            else 1
-        )
-        for start in range(0, count, piece):
-            places = slice(start, start + piece)
-            gradients, values = self._per_example(parameters, _part(x, places), y[places])
-            norms = torch.linalg.vector_norm(gradients, dim=1)
-            factors = (self.clip_norm / norms.clamp(min=1e-30)).clamp(max=1.0)
-            total += factors @ gradients
-            losses += float(values.sum())
+        for x, y in (group for group in groups if len(group[1])):
+            piece = max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
+            for start in range(0, len(y), piece):
+                places = slice(start, start + piece)
+                gradients, values = self._per_example(given, _part(x, places), y[places])
+                norms = torch.linalg.vector_norm(gradients, dim=1)
+                factors = (self.clip_norm / norms.clamp(min=1e-30)).clamp(max=1.0)
+                total += factors @ gradients
+                losses += float(values.sum())
         require_finite(losses)
+        if not torch.equal(given.view(torch.uint8), parameters.contiguous().view(torch.uint8)):
+            raise RecipeError(
+                "the model changes its parameters in the forward pass, which `example_clip_norm` does not limit",
+                "compute new tensors in `forward`, and leave the parameters as they are",
+            )
         add_gaussian(total, self.noise_multiplier * self.clip_norm, self.random)
         total /= self.batch
         if objective.l2:

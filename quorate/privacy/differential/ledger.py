@@ -15,13 +15,16 @@ Keys:
     sampling, drawn, among: how it was decided who contributes, if at random: `drawn` of `among` clients.
     tree: number of rounds of the training, if the noise is correlated over them.
     times: number of such uses; 1 if it is missing.
+    copy: tells equal charges of one selection apart; the first one has none.
 """
 
 from __future__ import annotations
 
 import fcntl
 import json
+import math
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
@@ -111,7 +114,8 @@ class Ledger:
     ) -> None:
         """Write charges, and return once they are on the disk.
 
-        A charge that equals an earlier one is not counted again: a resumed run repeats what has been paid for.
+        A charge that equals one of an earlier call is not counted again: a resumed simulation repeats what has been
+        paid for.
 
         Args:
             run: its name, which `begin` has registered.
@@ -119,12 +123,27 @@ class Ledger:
             draw: number of the selection of clients, of which a round may need several.
             check: called when `spent` contains the charges, but the file doesn't; if it raises, they are taken back.
         """
-        place = {"run": run, "round": round, "draw": draw}
-        self._write([place | _to_line(charge) for charge in charges], check)
+        place, lines, seen = {"run": run, "round": round, "draw": draw}, list[dict[str, Any]](), Counter[Charge]()
+        for charge in charges:
+            lines.append(place | _to_line(charge) | ({"copy": seen[charge]} if seen[charge] else {}))
+            seen[charge] += 1
+        self._write(lines, check)
 
     def spent(self, client: str, unit: Unit = "client") -> dict[Release, float]:
         """Return what a client has spent: all releases that its data were used for, normalized."""
         return self._accounts.spent(client, unit)
+
+    def last_round(self, run: str) -> int | None:
+        """Return the round of the last charge of a run for central or correlated noise; None if there is none."""
+        return self._accounts.last_rounds.get((run, "client"))
+
+    def selections(self, run: str, round: int) -> list[Release]:
+        """Return the selections of clients that all clients of a run are charged for in a round."""
+        return list(self._accounts.shared.get((run, "client"), {}).get(round, ()))
+
+    def tree_rounds(self, run: str, client: str, noise_multiplier: float) -> list[int]:
+        """Return the rounds of a run in which a client was charged for correlated noise."""
+        return list(self._accounts.trees.get((client, "client"), {}).get((run, noise_multiplier), ()))
 
     def representatives(self, clients: Iterable[str], unit: Unit = "client") -> list[str]:
         """Return some of the clients, such that every other one has spent exactly what one of these has."""
@@ -158,7 +177,7 @@ class Ledger:
         for number, text in enumerate(content[:complete].decode(errors="replace").splitlines(), 1):
             try:
                 self._accounts.add(text)
-            except (ValueError, LookupError, TypeError) as error:
+            except (ValueError, LookupError, TypeError, OverflowError) as error:
                 raise DataError(
                     f"line {number} of the privacy ledger `{self.path}` is damaged, so that what clients have spent is"
                     f" unknown: {text[:80]!r}",
@@ -177,10 +196,16 @@ class _Accounts:
         self._runs: dict[str, list[str]] = {}
         """The runs of each client."""
         self._own: dict[tuple[str, Unit], dict[Release, float]] = {}
-        self._shared: dict[tuple[str, Unit], dict[int, list[Release]]] = {}
+        self.shared: dict[tuple[str, Unit], dict[int, list[Release]]] = {}
         """By run and unit: the sampled releases of each round."""
-        self._trees: dict[tuple[str, Unit], dict[tuple[str, float, int], list[int]]] = {}
+        self._visits: dict[tuple[str, Unit], Counter[int]] = {}
+        """By run and unit: how often each round was begun; a run that is restored from a backup repeats rounds."""
+        self.last_rounds: dict[tuple[str, Unit], int] = {}
+        """By run and unit: the round of the last charge for central or correlated noise."""
+        self.trees: dict[tuple[str, Unit], dict[tuple[str, float], list[int]]] = {}
         """By client and unit: the rounds of each run with correlated noise."""
+        self._tree_sizes: dict[str, int] = {}
+        """By run: its largest number of rounds. A run that is extended keeps its tree, which gets further nodes."""
         self._sums: dict[tuple[str, Unit], dict[Release, float]] = {}
 
     def add(self, text: str) -> None:
@@ -201,22 +226,28 @@ class _Accounts:
         self.texts.add(text)
 
     def _charge(self, run: str, round: int, charge: Charge) -> None:
+        key = run, charge.unit
         if charge.clients is None:
-            self._shared.setdefault((run, charge.unit), {}).setdefault(round, []).append(charge.release)
-            self._sums.pop((run, charge.unit), None)
+            self.shared.setdefault(key, {}).setdefault(round, []).append(charge.release)
+            self._visits.setdefault(key, Counter())[round] += self.last_rounds.get(key) != round
+            self.last_rounds[key] = round
+            self._sums.pop(key, None)
             return
+        if charge.tree:
+            self.last_rounds[key] = round
+            self._tree_sizes[run] = max(charge.tree, self._tree_sizes.get(run, 0))
         for client in charge.clients:
             if charge.tree:
-                tree = run, charge.release.noise_multiplier, charge.tree
-                self._trees.setdefault((client, charge.unit), {}).setdefault(tree, []).append(round)
+                tree = run, charge.release.noise_multiplier
+                self.trees.setdefault((client, charge.unit), {}).setdefault(tree, []).append(round)
             else:
                 own = self._own.setdefault((client, charge.unit), {})
                 own[charge.release] = own.get(charge.release, 0) + charge.times
 
     def spent(self, client: str, unit: Unit) -> dict[Release, float]:
         found = normalized(self._own.get((client, unit), {}))
-        for (_, noise, rounds), taken_part in self._trees.get((client, unit), {}).items():
-            _add(found, {Release(noise / sensitivity(taken_part, rounds)): 1})
+        for (run, noise), taken_part in self.trees.get((client, unit), {}).items():
+            _add(found, {Release(noise / sensitivity(taken_part, self._tree_sizes[run])): 1})
         for run in self._runs.get(client, ()):
             _add(found, self._sum(run, unit))
         return found
@@ -224,7 +255,7 @@ class _Accounts:
     def representatives(self, clients: Iterable[str], unit: Unit) -> list[str]:
         alone, alike = list[str](), dict[tuple[str, ...], str]()
         for client in clients:
-            if (client, unit) in self._own or (client, unit) in self._trees:
+            if (client, unit) in self._own or (client, unit) in self.trees:
                 alone.append(client)
             else:
                 alike.setdefault(tuple(self._runs.get(client, ())), client)
@@ -234,8 +265,11 @@ class _Accounts:
         """Return the releases of a run that all of its clients are charged for."""
         if (run, unit) not in self._sums:
             self._sums[run, unit] = {}
-            for releases in self._shared.get((run, unit), {}).values():
-                _add(self._sums[run, unit], {_merged(releases): 1})
+            for round, releases in self.shared.get((run, unit), {}).items():
+                # The sums of a repeated round may hold the same clients, so that only their noise is independent.
+                merged, sums = _merged(releases), max(1, self._visits[run, unit][round])
+                noise = merged.noise_multiplier / math.sqrt(sums)
+                _add(self._sums[run, unit], {merged._replace(noise_multiplier=noise): 1})
         return self._sums[run, unit]
 
 
@@ -268,7 +302,10 @@ def _from_line(line: Mapping[str, Any]) -> Charge:
     release = Release(
         float(line["noise_multiplier"]), line.get("sampling", "none"), line.get("drawn", 1), line.get("among", 1)
     )
-    if release.sampling not in get_args(Sampling) or line["unit"] not in get_args(Unit) or release.noise_multiplier < 0:
+    if release.sampling not in get_args(Sampling) or line["unit"] not in get_args(Unit):
+        raise ValueError
+    numbers = release.noise_multiplier, release.drawn, release.among, line.get("times", 1), line.get("tree", 0)
+    if not all(0 <= each < math.inf for each in numbers):  # a negative charge would lower epsilon
         raise ValueError
     clients = line.get("clients")
     return Charge(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -67,4 +67,13 @@ def sensitivity(taken_part: Iterable[int], rounds: int) -> float:
         for start, count in counts.items():
             merged[start // 2] += count
         counts, size = merged, 2 * size
+    return math.sqrt(square)
+
+
+def next_sensitivity(taken_part: Sequence[int], rounds: int) -> float:
+    """Return an upper bound of `sensitivity` if the client takes part once more, in its last round or a later one."""
+    square, size, last = sensitivity(taken_part, rounds) ** 2, 1, max(taken_part, default=0)
+    while size <= rounds:  # a node with k of the client's updates gets one more: (k + 1)^2 - k^2
+        square += 2 * sum(each // size == last // size for each in taken_part) + 1
+        size *= 2
     return math.sqrt(square)

@@ -9,6 +9,7 @@ from quorate.runs.federation.deadlines import missed_deadline
 from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
 from quorate.runs.federation.expected_privacy import expected_epsilon as expected_epsilon
 from quorate.runs.federation.noise_in_model import effects_of_noise
+from quorate.runs.federation.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -34,6 +35,7 @@ def warned(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     lines = [("warning" if isinstance(each, Problem) else "model", each) for each in expected(recipe, training)]
     if recipe.privacy.example_noise_multiplier:
         lines.append(("epsilon of an example", epsilon_of_examples(recipe, training)))
+    lines += describe_scope(recipe, training)
     if late := missed_deadline(recipe, training):
         lines.append(("warning", late))
     return lines
@@ -50,7 +52,7 @@ def expected(recipe: Recipe, training: Training) -> list[str]:
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
-    return found
+    return found + collect_privacy_warnings(recipe, training)
 
 
 def without_effect(recipe: Recipe) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from quorate.federated.client_selection.uniform import uniform
+from quorate.federated.evaluation import split
 from quorate.federated.private_mean import SAMPLINGS, selection_name
 from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release, epsilon, largest_epsilon, possible_repetitions, total
@@ -22,6 +23,8 @@ from quorate.training.training import Training
 _RARE = 0.05  # probability that some client takes part more often than is forecast
 REASONABLE = 10.0
 """The epsilon from which on there is next to no protection."""
+LARGEST_DELTA = 0.01
+"""The delta above which epsilon says next to nothing, however few clients or examples there are."""
 
 Spent = Mapping[str, Mapping[Release, float]]
 """What clients have spent before, by name."""
@@ -52,7 +55,7 @@ def epsilon_of_clients(recipe: Recipe) -> str:
     most, before = most_rounds(recipe), " with earlier runs in the ledger" if any(spent.values()) else ""
     at_most = "" if settings.noise == "central" or most == rounds else "at most "
     whom = f" for a client in {most} of them" if at_most else ""
-    text = f"{at_most}{value:.3g} after all rounds{whom}{before}, delta = {settings.delta:g}: {strength(value)}"
+    text = f"{at_most}{value:.3g} after all rounds{whom}{before}, {_rate_protection(value, settings.delta)}"
     if settings.max_epsilon is None or value <= settings.max_epsilon:
         return text
     after = _rounds_within(recipe, spent[client], settings.max_epsilon)
@@ -68,7 +71,8 @@ def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
         dict[str, Mapping[Release, float]](),
         {each.release: each.times for each in charges(recipe, ["any"])},
     )
-    for samples in {len(shard) for shard in training.shards if len(shard)}:
+    held_out, shards = program.get("held_out", 0.0), {len(shard): shard for shard in training.shards if len(shard)}
+    for samples in {len(split(shard, held_out, 0, training.rand)[0]) for shard in shards.values()}:
         size, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
         release = Release(settings.example_noise_multiplier, "poisson", size, samples)
         found |= {f"{name}, {samples}": total(own, {release: steps * times} | counts) for name, own in spent.items()}
@@ -77,7 +81,12 @@ def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
     if settings.max_epsilon is not None and value > settings.max_epsilon:
         end = f"; `max_epsilon` = {settings.max_epsilon:g} ends the run before"
     before = ", with the counts by which sites agree on columns" if counts else ""
-    return f"at most {value:.3g} after all rounds{before}, delta = {settings.delta:g}: {strength(value)}{end}"
+    return f"at most {value:.3g} after all rounds{before}, {_rate_protection(value, settings.delta)}{end}"
+
+
+def _rate_protection(epsilon: float, delta: float) -> str:
+    words = "next to no protection; use a smaller delta" if delta > LARGEST_DELTA else strength(epsilon)
+    return f"delta = {delta:g}: {words}"
 
 
 def strength(epsilon: float) -> str:

@@ -27,6 +27,7 @@ _SMALL = 0.1
 _LONG, _LONG_FOR_EXAMPLES = 2.0, 0.5
 """The same from which on it costs most of it: gradients of examples differ more in direction than clients' updates."""
 _SAMPLES = 64  # of the gradient that shows how long updates are
+_LEAST_NOISE = 0.01  # noise multiplier that is worth accounting for as a remedy
 
 
 def effects_of_noise(recipe: Recipe, training: Training) -> list[str]:
@@ -66,7 +67,7 @@ def _on_clients(recipe: Recipe, training: Training) -> str:
     more = ratio**power
     remedy = f"about {_rounded(recipe.workers * more)} clients, {_rounded(clients * more)} of them in a round"
     less = settings.noise_multiplier / ratio
-    if (cost := epsilon(releases_of(recipe, less), settings.delta)) <= limit:
+    if less > _LEAST_NOISE and (cost := epsilon(releases_of(recipe, less), settings.delta)) <= limit:
         remedy = f"`noise_multiplier = {less:.2g}`, with an epsilon of {cost:.2g}, or {remedy}"
     return Problem(f"{text}; {remedy}, would make up for it")
 

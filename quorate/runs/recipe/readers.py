@@ -7,6 +7,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 _UPDATE = "each client's update, from which training samples may be reconstructed, its loss and number of samples"
 _NOISY_UPDATE = "each client's update, with noise that hides what it is trained on, and its number of samples"
+_OF_DP_SGD = "each client's update, with noise that hides single examples, and its number of samples"
 _SHARED = "the training data, which each client has, and the model"
 _TRAFFIC = "addresses, times and sizes of messages: connections use TLS"
 MEASURES = "; after the training, how well the model fits each client's data (`clients = 0` in [comparison]: not)"
@@ -34,7 +35,9 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         if recipe.compares_clients:
             found["server"] += MEASURES
     else:
-        found = {"server, and its operators": _UPDATE if noise != "local" else _NOISY_UPDATE}
+        update = _NOISY_UPDATE if noise == "local" else _OF_DP_SGD if recipe.privacy.example_noise_multiplier else None
+        measures = MEASURES if update is not None and recipe.compares_clients else ""
+        found = {"server, and its operators": (update or _UPDATE) + measures}
     if noise is not None:
         model = "the global model, with noise: epsilon limits what it says about a client"
     return found | {"other clients": model, "network": _TRAFFIC}

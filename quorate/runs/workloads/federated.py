@@ -14,9 +14,8 @@ from quorate.core import checkpoint
 from quorate.core.errors import RecipeError
 from quorate.core.files import typed
 from quorate.core.torchrun import under_torchrun
-from quorate.federated.private_mean import private_mean
-from quorate.privacy.differential.example_level import check_model
 from quorate.runs.federation import description, live_table
+from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
@@ -72,12 +71,10 @@ class Federated(Replicated):
         return Details([], [], recipe.workers, recipe.cluster, tables)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
-        """Refuse models that noise would damage, or whose examples can't be clipped one by one."""
+        """Refuse models that noise would damage, and trainings for which epsilon would not hold."""
         super().require_possible(recipe, training)
         assert isinstance(training, Training)
-        private_mean(recipe.exchange, training, 1)
-        if recipe.privacy.example_clip_norm is not None:
-            check_model(training.gradient.objective.model)
+        check_private_training(recipe, training)
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         from quorate.runs.federation.forecast import ShortFederations
@@ -102,7 +99,7 @@ class Federated(Replicated):
         if out := excluded_clients(where):
             named = ", ".join(f"client {each['client']} in round {each['round']}" for each in out)
             lines.append(f"excluded after a failed audit: {named}")
-        return lines
+        return lines + scope_of_result((facts.get("result") or {}).get("metrics") or {})
 
     def newest(self, run: Path) -> tuple[int, Tensor] | None:
         """Return the completed rounds, and the server's model after them."""

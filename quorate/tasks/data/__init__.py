@@ -61,6 +61,8 @@ class Data:
     """What was left out; see `quorate.tasks.data.damaged.Damage`."""
     origins: Tensor | None = field(default=None, init=False, repr=False, compare=False)
     """(n, k), from whom the samples come, at a site; see `quorate.tasks.data_gate.people`."""
+    has_copies: bool = field(default=False, init=False, repr=False, compare=False)
+    """Whether the indices of a DataLoader's sampler have repeated some samples."""
 
     in_memory: ClassVar[bool] = True
     """Whether all samples are in the tensors `x` and `y`."""

@@ -277,6 +277,30 @@ def data_of(given: Any, what: str) -> Data:
     """
     if isinstance(given, Data):
         return given
+    found = _converted(given, what)
+    indices = _sampler_indices(given) if isinstance(given, DataLoader) else None
+    object.__setattr__(found, "has_copies", indices is not None and _repeats(indices, len(given.dataset)))
+    return found
+
+
+def _repeats(indices: Sequence[Any], length: int) -> bool:
+    """Return whether indices of a data set of a length, or lists of them, name a sample twice."""
+    parts = (each if isinstance(each, list | tuple) else [each] for each in indices)
+    named = [int(each) % length if _is_number(each) else each for part in parts for each in part]
+    return len(set(named)) < len(named)
+
+
+def _sampler_indices(loader: DataLoader[Any]) -> Sequence[Any] | None:
+    """Return the indices to which a loader's sampler is limited; None if it draws from the whole data set."""
+    batches = loader.sampler if isinstance(loader.sampler, BatchSampler) else loader.batch_sampler
+    sampler = batches.sampler if type(batches) is BatchSampler else loader.sampler
+    if isinstance(sampler, SubsetRandomSampler):
+        return sampler.indices
+    return sampler if isinstance(sampler, list | tuple | range) else None
+
+
+def _converted(given: Any, what: str) -> Data:
+    """Return a DataLoader, a data set or a pair of tensors as `Data`."""
     collate, workers, weights, takes_lists = default_collate, 0, None, False
     if isinstance(given, DataLoader):
         collate, workers = given.collate_fn or default_collate, given.num_workers
@@ -305,9 +329,11 @@ def subset(data: Data, kept: Tensor) -> Data:
     key, weights = (None if each is None else each[kept] for each in (data.key, data.sampling_weights))
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
-        return Samples(part, data.collate, key, data.workers, weights, data.takes_lists).set_origins(data.origins, kept)
-    found = Data(data.x[kept], data.y[kept], key, weights)
-    object.__setattr__(found, "columns", data.columns)
+        found: Data = Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
+    else:
+        found = Data(data.x[kept], data.y[kept], key, weights)
+        object.__setattr__(found, "columns", data.columns)
+    object.__setattr__(found, "has_copies", data.has_copies)
     return found.set_origins(data.origins, kept)
 
 
@@ -377,8 +403,7 @@ def _drawn(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
         return data, None
     if type(batches) is BatchSampler:
         sampler = batches.sampler
-    if isinstance(sampler, SubsetRandomSampler | list | tuple | range):
-        chosen = sampler.indices if isinstance(sampler, SubsetRandomSampler) else sampler
+    if (chosen := _sampler_indices(loader)) is not None:
         if type(data) is TensorDataset:
             return TensorDataset(*(each[torch.as_tensor(chosen)] for each in data.tensors)), None
         return Subset(data, chosen), None

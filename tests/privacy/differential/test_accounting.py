@@ -104,3 +104,21 @@ def test_little_noise_is_accounted_for_at_once():
     """Sampling can't make epsilon larger than it is for a client who takes part in all rounds."""
     sampled, always = ({Release(0.01, how, 20, 100): 30} for how in ("poisson", "none"))
     assert 1000 < epsilon(sampled, DELTA) < epsilon(always, DELTA)
+
+
+@pytest.mark.integration
+def test_the_largest_epsilon_is_found_among_any_number_of_clients():
+    """One release with little noise costs most, but comes last by the order that holds for many releases."""
+    spent = {f"steady {count}": {Release(4.0, "poisson", 1, 10): count} for count in range(40, 44)}
+    spent["once"] = {Release(0.7, "poisson", 1, 10): 1}
+    assert largest_epsilon(spent, DELTA) == (pytest.approx(poisson(0.1, 0.7, 1), abs=1e-3), "once")
+
+
+@pytest.mark.integration
+def test_a_part_of_a_release_counts_as_a_whole_one():
+    release = Release(4.0, "poisson", 10, 100)
+    assert epsilon({release: 2.5}, DELTA) == epsilon({release: 3}, DELTA)
+
+
+def test_next_to_no_noise_has_a_huge_epsilon():
+    assert epsilon({Release(1e-6, "poisson", 1, 10): 2}, DELTA) > 1e11

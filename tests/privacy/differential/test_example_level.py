@@ -1,6 +1,8 @@
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import default_collate
 
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
@@ -9,6 +11,7 @@ from quorate.privacy.differential import example_level
 from quorate.privacy.differential.example_level import PrivateGradient, check_model, poisson_batches
 from quorate.privacy.differential.randomness import stream_of
 from quorate.tasks import Data
+from quorate.tasks.data.samples import Samples
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError
 
 X, Y = torch.randn(20, 3, generator=Rand(1).generator()), torch.arange(20) % 2
@@ -112,3 +115,50 @@ def test_the_noise_has_the_deviation_of_the_paper(clip_norm):
     (empty,) = private.marked([torch.empty(0, dtype=torch.int64)])
     _, noise = private(gradient.layout.flatten(gradient.objective), Batch(empty, 1, (), Rand(0)))
     assert float(noise.std()) == pytest.approx(2.0 * clip_norm / 4, rel=0.03)
+
+
+def summed(dataset, collate, indices):
+    """Return the sum of the clipped gradients of some samples."""
+    model = nn.Sequential(nn.AdaptiveAvgPool1d(3), small_model())
+    nn.init.zeros_(model[1][0].bias)
+    objective = Objective(model, nn.functional.cross_entropy, 0.0)
+    gradient = Gradient(objective, Layout.of(objective), Samples(dataset, collate))
+    private = PrivateGradient(gradient, 0.1, 0.0, 1, stream_of(bytes(32)))
+    (marked,) = private.marked([torch.tensor(indices, dtype=torch.int64)])
+    return private(gradient.layout.flatten(objective), Batch(marked, len(marked), (), Rand(0)))[1]
+
+
+def centred(samples):
+    x, y = default_collate(samples)
+    return x - x.mean(), y
+
+
+def padded(samples):
+    return pad_sequence([x for x, _ in samples], batch_first=True), torch.stack([y for _, y in samples])
+
+
+@pytest.mark.parametrize(("collate", "outlier"), [(centred, torch.full((3,), 100.0)), (padded, torch.ones(30))])
+def test_a_collate_function_can_t_let_one_example_change_the_others(collate, outlier):
+    dataset = [*zip(X, Y, strict=True), (outlier, Y[0])]
+    difference = summed(dataset, collate, range(21)) - summed(dataset, collate, range(20))
+    assert torch.allclose(difference, summed(dataset, collate, [20]), atol=1e-6)
+    assert not summed(dataset, collate, []).any()
+
+
+def test_a_collate_function_that_repeats_examples_is_refused():
+    with pytest.raises(RecipeError, match="example 4 becomes 2 samples"):
+        summed(list(zip(X, Y, strict=True)), lambda samples: default_collate(2 * samples), [4, 5])
+
+
+def test_a_model_that_writes_to_its_parameters_is_refused():
+    class Rescaling(nn.Linear):
+        def forward(self, x):
+            self.weight.data.mul_(0.5 if x.sum().item() > 0 else 1.0)
+            return super().forward(x)
+
+    gradient = gradient_of(Rescaling(3, 2))
+    private = PrivateGradient(gradient, 1.0, 1.0, 4, stream_of(bytes(32)))
+    with pytest.raises(RecipeError, match="changes its parameters"):
+        private.of_examples(gradient.layout.flatten(gradient.objective), X, Y)
+    with pytest.raises(RecipeError, match="`0` has `max_norm`"):
+        check_model(nn.Sequential(nn.Embedding(5, 2, max_norm=1.0)))

@@ -137,3 +137,39 @@ def test_a_charge_that_a_check_refuses_is_taken_back(tmp_path):
         assert ledger.spent("a") == {}
     with Ledger(tmp_path / "ledger") as ledger:
         assert ledger.spent("a") == {}
+
+
+def test_equal_charges_of_one_call_all_count(tmp_path):
+    charge = Charge(Release(1.0), ("a",))
+    with Ledger(tmp_path / "ledger") as ledger:
+        ledger.begin("run", "a")
+        for _ in range(2):  # the second call repeats the first
+            ledger.charge("run", 0, 0, [charge, charge])
+    with Ledger(tmp_path / "ledger") as ledger:
+        assert ledger.spent("a") == {Release(1.0): 2}
+
+
+def test_a_round_that_is_repeated_after_a_later_one_is_a_second_sum(tmp_path):
+    with Ledger(tmp_path / "ledger") as ledger:
+        ledger.begin("run", "a")
+        for draw, round in enumerate((0, 1, 0, 1)):
+            ledger.charge("run", round, draw, [Charge(Release(1.0, "fixed", 3, 3))])
+        assert ledger.spent("a") == {Release(1.0): pytest.approx(4)}
+
+
+def test_a_run_that_is_extended_keeps_its_tree(tmp_path):
+    """Rounds 0 and 2 of 4 are in two leaves, two pairs, and together in the root."""
+    with Ledger(tmp_path / "ledger") as ledger:
+        ledger.begin("run", "a")
+        ledger.charge("run", 0, 0, [Charge(Release(1.0), ("a",), tree=2)])
+        ledger.charge("run", 2, 0, [Charge(Release(1.0), ("a",), tree=4)])
+        assert ledger.spent("a") == {Release(1): pytest.approx(2 + 2 + 4)}
+
+
+@pytest.mark.parametrize("number", ['"times": -3', '"drawn": -1', '"noise_multiplier": NaN', '"times": "2"'])
+def test_a_line_that_would_lower_epsilon_is_damage(tmp_path, number):
+    path = tmp_path / "ledger"
+    charge_rounds(path, "run", 1)
+    path.write_text(f"{path.read_text()[:-2]}, {number}}}\n")
+    with pytest.raises(DataError, match="line 3 of the privacy ledger"):
+        Ledger(path)

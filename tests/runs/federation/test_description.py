@@ -93,7 +93,7 @@ def test_a_federation_says_what_a_language_model_loses(tmp_path):
         tables |= {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": noise} if noise else {}}
         chosen = resolve(tables, "made", Path())
         found = expected(chosen, chosen.training(3, tmp_path))
-        return ["exactly the mean" in each for each in found if "noise" not in each]
+        return ["exactly the mean" in each for each in found if "noise" not in each and "identical" not in each]
 
     assert said(lora={"r": 2}) == [True, False]
     assert said(lora={"r": 2}, unit="document") == [True]

@@ -1,0 +1,55 @@
+"""Refuses data and models on which DP-SGD would protect an example less than the accountant says."""
+
+from __future__ import annotations
+
+import torch
+
+from quorate.core.errors import RecipeError
+from quorate.core.settings import PrivacySettings
+from quorate.privacy.differential.example_level import check_model, take_examples
+from quorate.tasks.data.repeats import has_repeats
+from quorate.training.training import Training
+
+_ONCE = "DP-SGD protects an example that is in a step once at most"
+_INSTEAD = "to let rare classes count more, multiply the loss of their examples by a factor"
+
+
+def check_examples(training: Training, settings: PrivacySettings, batch: int | str) -> None:
+    """Refuse a training in which one example could change a step by more than `example_clip_norm`.
+
+    Args:
+        batch: The number of samples of a local step, or "full".
+
+    Raises:
+        RecipeError: with what to change.
+    """
+    if settings.example_clip_norm is None:
+        return
+    check_model(training.gradient.objective.model)
+    if not settings.example_noise_multiplier:
+        return
+    if training.layout.buffers:
+        name = training.layout.places[-1][0].removeprefix("model.")
+        raise RecipeError(
+            f"the model computes its buffer `{name}` from the examples, but DP-SGD clips and hides only gradients",
+            "use layers without running statistics, such as torch.nn.GroupNorm; or `track_running_stats=False`",
+        )
+    if not training.task.train.absent:
+        _require_each_once(training, batch)
+        take_examples(training.train, torch.zeros(1, dtype=torch.int64), training.rand, ("trial",))
+
+
+def _require_each_once(training: Training, batch: int | str) -> None:
+    data = training.task.train
+    if data.sampling_weights is not None and batch != "full":
+        raise RecipeError(
+            f"{_ONCE}, but the training data have a WeightedRandomSampler, or `sampling_weights`, which draws some"
+            " examples many times",
+            f"leave it out; {_INSTEAD}",
+        )
+    if has_repeats(data, torch.cat(list(training.shards))):
+        raise RecipeError(
+            f"{_ONCE}, but the training data hold some examples several times: a sampler's indices, a Subset, a"
+            " ConcatDataset, a list or the partition repeats them",
+            f"give each example once; {_INSTEAD}",
+        )

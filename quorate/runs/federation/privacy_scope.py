@@ -1,0 +1,109 @@
+"""The scope of a federation's epsilon: what it requires of the task, what it protects, and what it does not cover."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from quorate.core.log import Problem
+from quorate.federated.differential_privacy_checks import check_encoding
+from quorate.federated.example_checks import check_examples
+from quorate.federated.private_mean import private_mean
+from quorate.federated.protected_updates import protected_updates
+from quorate.federated.round_settings import FED_AVG
+from quorate.privacy.secure_aggregation import MAX_WEIGHT
+from quorate.runs.federation.expected_privacy import LARGEST_DELTA, replies
+from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks.data.repeats import count_identical
+from quorate.training.training import Training
+
+_EXAMPLES = {
+    "adult": "one row of the table",
+    "clicks": "one row of the log, not a user",
+    "images": "one image",
+    "movielens": "one rating, not a user",
+    "movielens_user": "one rating, not a user",
+    "shakespeare": "one window of a speaker's text, not a speaker",
+    "table": "one row of the table",
+    "text": "one text",
+    "tiny_gpt": "one window of the text, not a speaker",
+}
+"""What a sample is, by the name of a built-in task."""
+_DERIVED = "what the task derives from the data before it trains (scales, categories, words)"
+
+
+def check_private_training(recipe: Recipe, training: Training) -> None:
+    """Refuse a model or data for which the recipe's noise would not work, or its epsilon would not hold.
+
+    Raises:
+        RecipeError: with what to change.
+    """
+    program = recipe.program.keywords
+    private_mean(recipe.exchange, training, 1)
+    check_examples(training, recipe.privacy, program.get("batch", 10))
+    protected = protected_updates(recipe.exchange, program.get("algorithm", FED_AVG), training, recipe.workers)
+    if protected is not None:
+        is_late = "buffer" in program or program.get("late") == "buffer"
+        check_encoding(protected, recipe.workers * MAX_WEIGHT if is_late else replies(recipe))
+
+
+def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
+    """Return (label, text) lines on the unit that epsilon protects, and on what it does not cover."""
+    settings, lines = recipe.privacy, list[tuple[str, str]]()
+    if settings.noise_multiplier:
+        text = "all updates of one client; a person with data at several clients is protected less"
+        if settings.noise == "central" and replies(recipe) < recipe.workers:
+            text += "; it holds only against those who don't learn which clients were selected"
+        lines.append(("epsilon protects", text))
+    if settings.example_noise_multiplier:
+        text = f"{_describe_example(recipe, training)}; a person with several of them is protected less"
+        lines.append(("" if lines else "epsilon protects", text))
+    if not lines:
+        return []
+    uncovered = ["numbers of samples", "times and errors of clients", _DERIVED]
+    if not settings.example_noise_multiplier and settings.noise in ("central", "tree"):
+        uncovered.insert(0, "losses and norms of updates")
+    if recipe.compares_clients:
+        uncovered.append("the clients' evaluations (`clients = 0` in [comparison] leaves them out)")
+    return [*lines, ("not covered", ", ".join(uncovered))]
+
+
+def _describe_example(recipe: Recipe, training: Training) -> str:
+    task = recipe.tables["task"]
+    if task["name"] != "language_model":
+        return _EXAMPLES.get(task["name"], "one sample of the training data")
+    return (
+        "one text" if task.get("unit") == "document" else f"one sequence of {training.task.tokens} tokens, not a text"
+    )
+
+
+def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
+    """Return warnings of a delta that is too large, and of samples that may be copies of one example."""
+    settings, data, found = recipe.privacy, training.task.train, list[str]()
+    counts = {"clients": recipe.workers} if settings.noise_multiplier else {}
+    if settings.example_noise_multiplier:
+        counts["examples"] = len(data)
+    unit, count = max(counts.items(), key=lambda item: item[1], default=("", 0))
+    if count and (settings.delta * count >= 1 or settings.delta > LARGEST_DELTA):
+        share = f"{100 * settings.delta:.2g} % of the {unit}"
+        found.append(
+            Problem(
+                f"`delta` = {settings.delta:g} is too large: a method that publishes the data of {share} has this delta"
+                f" with epsilon 0; type `delta = {min(1e-5, 10.0 ** -len(str(count))):g}` in [privacy]"
+            )
+        )
+    if settings.example_noise_multiplier and not data.absent and (most := count_identical(data)) > 1:
+        found.append(
+            Problem(
+                f"{most} training samples are identical; epsilon holds for each of them, so that an example of which"
+                " they are copies, as after oversampling, is protected much less"
+            )
+        )
+    return found
+
+
+def scope_of_result(metrics: Mapping[str, float]) -> list[str]:
+    """Return lines on what the epsilons among the metrics of a run's result cover."""
+    units = {"epsilon": "all updates of one client", "example_epsilon": "one sample, which may be less than a person"}
+    lines = [f"{name} {metrics[name]:.3g} protects {unit}" for name, unit in units.items() if metrics.get(name)]
+    rest = f"numbers of samples, losses, evaluations and the other records of the run; {_DERIVED}"
+    return [*lines, f"not covered by epsilon: {rest}"] if lines else []
