@@ -55,7 +55,7 @@ class DataGate:
         self._seen, self._numbers = set[str](), dict[Hashable, int]()
         self._versions, self._plain_files = dict[Path, Hashable](), set[Hashable]()
         self._column_rules = dict[tuple[Path, Path], ColumnRules]()
-        software = (sys.prefix, sys.base_prefix, Path(__file__).parents[2], os.path.expanduser("~/.cache"))
+        software = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]), os.path.expanduser("~/.cache"))
         self._not_data = [each for each in map(resolve_path, map(Path, software)) if rules.root in each.parents]
 
     @property

@@ -103,7 +103,7 @@ def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
     if rules.limiting_rule and not fold_names(names) & rules.known:
         if all(map(_UNNAMED.fullmatch, names)):
             raise _refuse_table(rules, table.path, "names columns, and the table has no header")
-        if len(names) == 1:  # or several, with a separator that is not known here
+        if len(names) == 1 and _may_be_several(names[0], table.columns[names[0]], rules.known):
             raise _refuse_table(rules, table.path, "names columns, and those of the table can't be told apart")
     allowed, person = _choose(gate, rules, table.path, names)
     ids = None if person is None else table.columns[names[person]].written().to_list()
@@ -111,6 +111,12 @@ def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
     return replace(
         table, columns=ByName({names[each]: table.columns[names[each]] for each in allowed}), origins=origins
     )
+
+
+def _may_be_several(heading: str, cells: Cells, known: Collection[str]) -> bool:
+    """Return whether a table's only column may be several, with a separator that is not known here, such as blanks."""
+    below = " ".join(each or "" for each in cells.written().head(1))  # the header, if the heading is a title
+    return not re.fullmatch(r"\w+", heading) or bool(fold_names(re.split(r"\W+", below)) & set(known))
 
 
 def _number(

@@ -8,6 +8,8 @@ import xlsxwriter
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
+from quorate.tasks.data_gate import DataRules, guard_data
+from quorate.tasks.data_gate.tables import read_guarded
 
 EXPECTED = {"name": ["Ann", "Bob", "Zoë"], "age": ["5", None, "7"]}
 PLAIN = "name,age\nAnn,5\nBob,\nZoë,7\n"
@@ -47,6 +49,16 @@ def test_a_table_is_the_same_in_whatever_form_it_was_saved(tmp_path, content):
     path = tmp_path / "table.csv"
     path.write_bytes(content)
     assert cells(read(path)) == EXPECTED
+
+
+@pytest.mark.parametrize("content", FORMS.values(), ids=FORMS)
+def test_a_site_with_rules_reads_the_same_forms(tmp_path, content):
+    path = tmp_path / "table.csv"
+    path.write_bytes(content)
+    with guard_data(DataRules(tmp_path, columns=("name", "age"), person="name")) as gate:
+        table = read_guarded(gate, path, "", "", (), lambda name: False)
+    assert cells(table) == EXPECTED
+    assert table.origins.unique().numel() == len(table.origins) == 3
 
 
 def test_a_workbook_has_texts_numbers_and_dates(tmp_path):

@@ -133,6 +133,7 @@ def test_letters_are_no_tables(tmp_path):
     [
         (ward().partition("\n")[2], "has no header"),
         (ward(separator=" "), "can't be told apart"),
+        ("Export\n" + ward(separator=":"), "can't be told apart"),
         ([{"age": 1, "hiv": "pos", "sick": "no"}] * 3, "JSON"),
         ("first,second,third\n" + ward(), "can't be told for certain"),
     ],
@@ -140,6 +141,12 @@ def test_letters_are_no_tables(tmp_path):
 def test_a_table_whose_columns_are_uncertain_is_refused(tmp_path, content, problem):
     with pytest.raises(DataRefused, match=f"^`never` .*{problem}"):
         load_guarded(write(tmp_path, {"ward.csv": content}), table(), **NEVER)
+
+
+def test_a_table_of_one_column_is_read(tmp_path):
+    write(tmp_path, {"a.csv": "text\n" + "a short note\n" * 12})
+    _, gate = load_guarded(tmp_path, {"name": "language_model", "file": "a.csv"}, **NEVER)
+    assert (gate.columns, gate.unknown) == (("text",), ("hiv",))
 
 
 def test_a_site_can_name_the_columns_of_a_table_without_a_header(tmp_path):
