@@ -6,6 +6,7 @@ needs no open port, and a server knows who is there.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -26,6 +27,8 @@ MOST_OFFERED = 200
 """Trainings that clients are told of at a time."""
 LONGEST_NAME = 200
 """Characters of a training's name."""
+LONGEST_DEPOSIT = 1 << 19
+"""Characters of the encrypted copy of a site's privacy account."""
 _LARGEST = 1 << 20  # bytes of a report
 _WHY = 2000  # characters of a reason; a longer one is cut
 _MORE = 10.0  # seconds for the way of an answer
@@ -64,12 +67,16 @@ class Report(_Message):
         known: the trainings whose recipe it has.
         decisions: by training.
         quorate: its version.
+        deposit: its privacy account, encrypted, for the server to keep; "": the server has it.
+        seen_deposit: the digest of the server's copy as the client knows it; None: it is of version 0.3.
     """
 
     seen: int = -1
     known: tuple[Id, ...] = Field(default=(), max_length=4 * MOST_OFFERED)
     decisions: dict[Id, Decision] = Field(default_factory=dict, max_length=4 * MOST_OFFERED)
     quorate: str = Field(default="", max_length=40)
+    deposit: str = Field(default="", max_length=LONGEST_DEPOSIT, pattern="^[A-Za-z0-9+/=]*$")
+    seen_deposit: str | None = Field(default=None, max_length=64)
 
 
 class Offer(_Message):
@@ -94,11 +101,18 @@ class Notice(_Message):
     Args:
         revision: grows with each change.
         over: why trainings have ended early, by their ids.
+        deposit: the server's copy of the client's privacy account; None: the client knows it.
     """
 
     revision: int
     trainings: tuple[Offer, ...] = Field(default=(), max_length=4 * MOST_OFFERED)
     over: dict[Id, str] = Field(default_factory=dict)
+    deposit: str | None = None
+
+
+def digest_deposit(deposit: str) -> str:
+    """Return the digest by which client and server compare the server's copy of a privacy account."""
+    return hashlib.sha256(deposit.encode()).hexdigest()
 
 
 def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[Notice]]) -> Mapping[str, Any]:

@@ -32,6 +32,7 @@ from quorate.runs.federation.server import operated_server
 from quorate.sites import protocol as attendance
 from quorate.sites.queue import reasons
 from quorate.sites.queue.board import Board, Tally
+from quorate.sites.queue.deposits import keep_deposits
 from quorate.sites.queue.entries import OVER, Queue, State, now
 from quorate.sites.queue.offers import Offers, OpenTraining
 from quorate.sites.queue.recipes import with_cohort
@@ -96,7 +97,7 @@ class QueueServer:
             QuorateError: if the queue can't be read at the start, or the server can't listen.
         """
         address = self.ports.of(self.identity)[0]
-        always = attendance.handler(self.identity, self.board.answer)
+        always = attendance.handler(self.identity, keep_deposits(self.board.answer, self.identity.folder, self._print))
         with self.queue.serving():
             self._recover()
             self._refresh()  # before clients connect: they end a training that is not offered

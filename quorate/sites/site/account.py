@@ -161,7 +161,7 @@ class Account:
             if not intact:
                 raise DataError(
                     f"the privacy account `{path}` is damaged, so that what this site has spent is unknown",
-                    "put back the file of the newest backup; the server's copy then adds what came later",
+                    "put back the newest backup of it, and start again; the server's copy then adds what came later",
                 )
             warnings.warn(QuorateWarning(f"the privacy account `{path}` is damaged; its copy is used"), stacklevel=2)
         return merge(*intact)

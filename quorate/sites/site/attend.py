@@ -7,7 +7,6 @@ import os
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryFile
 
 from quorate.core import locks
 from quorate.core.errors import QuorateError, RunError
@@ -24,8 +23,7 @@ from quorate.runs.federation.home import private_home
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
-from quorate.sites.site.account import FILE as ACCOUNT
-from quorate.sites.site.account import locate_copy, merge
+from quorate.sites.site.account_copies import AccountCopies
 from quorate.sites.site.processes import Processes
 from quorate.sites.site.rules import DELTA, Rules
 from quorate.sites.site.site import Setup, Site, Training, now
@@ -72,6 +70,7 @@ class Attendant:
         self._asked = dict[str, Rules]()  # under which a person was asked, since this start
         self._failures = dict[str, int]()
         self._changed = asyncio.Event()
+        self._copies = AccountCopies(self.site, self._identity, self._log)
         self._processes = Processes(work.__name__, *_PRELOADED)
 
     def _log(self, text: str, training: Training | None = None) -> None:
@@ -107,8 +106,8 @@ class Attendant:
                 self.site.end_life()
 
     async def _attend(self) -> None:
-        """Take part in trainings, and report to the server, until one of both fails."""
-        tasks = [asyncio.create_task(each) for each in (self._work(), self._report())]
+        """Take part in trainings, and report to the server, until one of these fails."""
+        tasks = [asyncio.create_task(each) for each in (self._work(), self._report(), self._watch_account())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -135,27 +134,8 @@ class Attendant:
         """Bring the copies of the privacy account up to date, and report what is damaged."""
         for path in self.site.list_damaged():
             self._log(Problem(f"`{path}` is damaged: reports lack this training, unless the server offers it again"))
-        copy = locate_copy(self._identity.ca, self._identity.name)
-        try:
-            copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            TemporaryFile(dir=copy.parent).close()
-            self._place = replace(self._place, account_copy=copy)
-        except OSError as error:
-            self._log(
-                Problem(
-                    f"no copy of the privacy account can be kept in `{copy.parent}` ({error.strerror}), so only the"
-                    " server's copy completes a restored home; set XDG_STATE_HOME to a folder that can be written"
-                )
-            )
-        try:
-            before = self.site.account() if (self.site.home / ACCOUNT).exists() else {}
-        except QuorateError:
-            before = {}
-        try:
-            if self._place.open_account().read() != merge(before, self.site.rebuild_account()):
-                self._log(Problem(f"the privacy account in the home was older than its copy `{copy}`; it is completed"))
-        except QuorateError as error:
-            self._log(Problem(f"no training can begin here: {error.problem}; {error.hint}"))
+        self._copies.open()
+        self._place = replace(self._place, account_copy=self._copies.local)
 
     def _read_rules(self) -> Rules | None:
         """Return the site's rules as they are now; None while their file is not valid.
@@ -201,7 +181,7 @@ class Attendant:
         while True:
             self.site.show_life()
             self._changed.clear()
-            asking = asyncio.create_task(connection.report(self._current(seen)))
+            asking = asyncio.create_task(connection.report(self._copies.attach(self._current(seen))))
             changed = asyncio.create_task(self._changed.wait())
             try:
                 await asyncio.wait([asking, changed], return_when=asyncio.FIRST_COMPLETED)
@@ -226,7 +206,15 @@ class Attendant:
                 self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
                 self.connected = True
             heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
+            self._copies.receive(notice)  # before anything is decided
             self._hear(notice)
+
+    async def _watch_account(self) -> None:
+        """Send the server a new copy of the privacy account soon after each change."""
+        while True:
+            await asyncio.sleep(_POLL)
+            if self._copies.has_changed():
+                self._changed.set()
 
     def _current(self, seen: int) -> Report:
         """Return what is decided about the trainings that wait or run."""
