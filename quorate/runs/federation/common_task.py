@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -300,7 +301,7 @@ async def agreed(
 
     columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
     charge()
-    shared = gate.release_columns(columns, told(recipe, columns, target))
+    shared = gate.release_columns(columns, target, partial(told, recipe, columns, target))
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     last, counted, left_out, log_once = time.monotonic(), None, "", [log]

@@ -25,19 +25,21 @@ if TYPE_CHECKING:
 
 Compute = Callable[[ClientTask], tuple[Tree, InMemoryReply]]
 """Processes a request, and returns the client's new memory and its reply."""
+Describe = Callable[[int], "list[SharedColumn]"]
+"""Returns the names, kinds and categories of a client's columns, given the largest number of rows of one person."""
 
 
 class ExitGate:
     """Decides what leaves a client. Each method may raise a `QuorateError`, and then nothing is sent."""
 
-    def release_columns(self, columns: ByName[Column], shared: list[SharedColumn]) -> list[SharedColumn]:
+    def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
         """Return what the server may learn about the client's columns before a training.
 
         Args:
             columns: The client's columns with their values.
-            shared: The names, kinds and categories that the client is about to send.
+            target: The name of the column that is predicted.
         """
-        return shared
+        return describe(1)
 
     def admit(self, recipe: Recipe, clients: Client, number: int, shard: Tensor) -> Client:
         """Check a loaded task before the client connects, and return the function that will process requests.

@@ -60,8 +60,12 @@ def charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> li
     return [Charge(Release(recipe.privacy.count_noise_multiplier), tuple(clients), times, unit="example")]
 
 
-def told(recipe: Recipe, columns: ByName[Column], target: str) -> list[SharedColumn]:
-    """Return what a site tells others about its columns; see `quorate.tasks.columns.shared.shared`."""
+def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1) -> list[SharedColumn]:
+    """Return what a site tells others about its columns; see `quorate.tasks.columns.shared.shared`.
+
+    Args:
+        rows_per_person: at most. With noise, a category that only one person has must almost never be named.
+    """
     from quorate.tasks.columns.shared import shared
 
     known = recipe.tables["task"].get("categories")
@@ -69,7 +73,7 @@ def told(recipe: Recipe, columns: ByName[Column], target: str) -> list[SharedCol
         return shared(columns, target, known)
 
     def least(count: int) -> float:
-        return 1 - NormalDist().inv_cdf(_UNLIKELY) * deviation(recipe, count)
+        return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * deviation(recipe, count)
 
     return shared(columns, target, known, least, lambda counts, count: noisy(counts, deviation(recipe, count)))
 

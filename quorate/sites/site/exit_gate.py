@@ -23,13 +23,14 @@ from quorate.federated.remote_evaluation import WITHHELD
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.secure_aggregation import KINDS
 from quorate.runs.federation.common_task import is_counting
-from quorate.runs.federation.exit_gate import Compute, ExitGate
+from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import costs, violations
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.usage import Usage, drop_personal_categories, measure_rows, measure_usage
 from quorate.tasks.data_gate import DataGate
 
 if TYPE_CHECKING:
@@ -39,21 +40,6 @@ if TYPE_CHECKING:
 
 SECURE_AGGREGATION, OWN_NOISE, SERVER_NOISE = "secure aggregation", "noise of this site", "noise of the server"
 """What may protect a message, as the list of sent messages names it."""
-
-
-@dataclass(frozen=True)
-class Usage:
-    """The data that a loaded task trains on.
-
-    Args:
-        samples: The number of training samples.
-        people: A lower bound of the people behind them.
-        samples_per_person: An upper bound of the samples of one person.
-    """
-
-    samples: int
-    people: int
-    samples_per_person: int
 
 
 @dataclass(frozen=True)
@@ -67,18 +53,6 @@ class Passage:
 
     people: int | None = None
     protection: tuple[str, ...] = ()
-
-
-def measure_usage(data: DataGate, clients: Client, number: int, shard: Tensor) -> Usage:
-    """Count the samples and people that a client trains on."""
-    train, positions = clients.training.task.train, clients.local(number, 0, shard, {}).shard
-    most = data.count_most_samples(train, shard)
-    return Usage(len(positions), data.count_people(train, positions), most)
-
-
-def measure_rows(data: DataGate, columns: ByName[Column], target: str) -> Usage:
-    """Count the rows and people that the counts before a training rest on."""
-    return Usage(len(columns[target].values.drop_nulls()), data.count_people_in_rows(columns), 1)
 
 
 class SiteGate(ExitGate):
@@ -121,9 +95,13 @@ class SiteGate(ExitGate):
     def release_error(self, error: QuorateError) -> str:
         return redact(error, self._recipe)
 
-    def release_columns(self, columns: ByName[Column], shared: list[SharedColumn]) -> list[SharedColumn]:
-        rows = self._rows = self._usage = measure_rows(self._data, columns, shared[-1].name)
+    def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
+        rows = self._rows = self._usage = measure_rows(self._data, columns, target)
         self._require_people(rows.people, "its table has")
+        shared = describe(rows.samples_per_person)
+        if self._rules.person and not self._noise:
+            given = self._recipe.tables["task"].get("categories") or {}
+            shared = drop_personal_categories(self._data, columns, shared, given)
         self.last = Passage(rows.people, self._pay())
         self._sends_columns(shared)
         return shared

@@ -6,7 +6,7 @@ import fnmatch
 import tomllib
 from collections.abc import Iterator
 from datetime import date
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
@@ -148,13 +148,12 @@ class Rules(BaseModel):
         statements = {"contact", "report"}
         return self.model_dump(exclude=statements) == other.model_dump(exclude=statements)
 
-    def allows_model(self, name: str) -> bool:
-        """Return whether a pretrained model may be loaded."""
-        return self.models is None or any(name == each or fnmatch.fnmatchcase(name, each) for each in self.models)
-
     def allows_file(self, name: str) -> bool:
-        """Return whether a file of the data folder, or all that a pattern stands for, may be read."""
-        return not self.files or any(name == each or fnmatch.fnmatchcase(name, each) for each in self.files)
+        """Return whether a file of the data folder, or all that a pattern stands for, may be read, by its name alone."""
+        path = PurePosixPath(name)
+        names = (name, str(path), *(str(each) for each in path.parents if each.name))
+        patterns = [str(PurePosixPath(each)) for each in self.files]
+        return not patterns or any(one == each or fnmatch.fnmatchcase(one, each) for one in names for each in patterns)
 
 
 def load(path: Path) -> Rules:

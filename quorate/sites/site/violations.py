@@ -18,7 +18,7 @@ from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent
 from quorate.tasks.columns import normal
-from quorate.tasks.data_gate import list_pretrained_models
+from quorate.tasks.data_gate import DataRules, list_pretrained_models
 
 _FILES = ("file", "folder", "test_file", "test_folder")
 """Settings of a task that name files or folders of the data folder."""
@@ -72,7 +72,7 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         yield f"only programs with rounds are possible here, and `{recipe.tables['program']['name']}` has none"
         return
     for name in list_pretrained_models(task):
-        if not rules.allows_model(name):
+        if not (Path(name).exists() or DataRules(Path(), models=rules.models).allows_model(name)):  # a folder: later
             yield f"`models` does not allow `{name}`"
     for name in files_of(task):
         if not rules.allows_file(name):

@@ -33,11 +33,12 @@ from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
 from quorate.sites.site.account import Account, compute_spent
-from quorate.sites.site.exit_gate import SiteGate, Usage, measure_rows, measure_usage
+from quorate.sites.site.exit_gate import SiteGate
 from quorate.sites.site.limits import Forecast
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site, Training, now
+from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, guard_data, list_pretrained_models
@@ -176,7 +177,9 @@ def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe
 @contextmanager
 def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
     """Let tasks read the site's data, within its rules."""
-    allowed = DataRules(place.data, rules.files, rules.columns, rules.never, rules.person, rules.models)
+    own = [place.home, place.bundle, place.code, place.account_copy, place.site.setup.rules]
+    private = tuple(Path(each) for each in own if each)  # which may lie in the data folder
+    allowed = DataRules(place.data, rules.files, rules.columns, rules.never, rules.person, rules.models, private)
     with readable(), guard_data(allowed) as gate:
         yield gate
 
