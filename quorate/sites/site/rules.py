@@ -149,7 +149,7 @@ class Rules(BaseModel):
         return self.model_dump(exclude=statements) == other.model_dump(exclude=statements)
 
     def allows_file(self, name: str) -> bool:
-        """Return whether a file of the data folder, or all that a pattern stands for, may be read, by its name alone."""
+        """Return whether a file of the data folder, or all that a pattern stands for, is allowed by its name."""
         path = PurePosixPath(name)
         names = (name, str(path), *(str(each) for each in path.parents if each.name))
         patterns = [str(PurePosixPath(each)) for each in self.files]

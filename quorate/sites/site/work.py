@@ -195,6 +195,7 @@ def _check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, 
         usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
     try:
         loaded = training_of(recipe, place.data)
+        loaded.task.train.require_all()
         clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers)
         usage = measure_usage(gate, clients, ClientIdentity.load(place.bundle).number, loaded.shards[0])
     except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone

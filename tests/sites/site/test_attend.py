@@ -56,3 +56,21 @@ def test_a_training_that_was_over_when_the_site_came_back_does_not_run(restarted
 def test_what_the_rules_refused_is_checked_again_after_a_restart(restarted):
     attendant = restarted(state="refused", decided_by="rules", why="`files` does not allow `a.csv`")
     assert [each.state for each in attendant.site.trainings()] == ["offered"]
+
+
+def test_what_was_accepted_before_a_restart_is_decided_again_before_the_server_hears_of_it(restarted):
+    attendant = restarted(state="accepted", decided_by="rules")
+    rules = attendant._read_rules()
+    assert attendant._current(0).decisions == {}
+    assert attendant._needs_decision(attendant._next(rules), rules)
+
+
+def test_a_persons_refusal_outlasts_a_damaged_record(restarted):
+    attendant = restarted(state="asked")
+    training = attendant.site.decide("first", refuse=True, who="Ada Kern")
+    record = attendant.site.recipe(training.id).with_suffix(".json")
+    record.write_text(record.read_text()[:40])
+    attendant._check_home()
+    assert "is damaged" in attendant.site.events()[-1]["text"]
+    attendant._hear(Notice(revision=2, trainings=(Offer(id=training.id, name="first", recipe="seed = 1"),)))
+    assert [(each.state, each.decided_by) for each in attendant.site.trainings()] == [("refused", "Ada Kern")]

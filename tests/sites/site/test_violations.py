@@ -112,3 +112,28 @@ def test_few_people_are_protected(tmp_path):
 def test_a_forbidden_column_is_recognised_however_the_rule_spells_it(tmp_path, written):
     (found,) = broken(tmp_path, RECIPE.replace('"readmitted"', '"patient_id"'), never=(written,))
     assert "`never`" in found
+
+
+@pytest.mark.parametrize("text", ["Study 7: readmission", "study:readmission", "A: mild", "/ward 7", "~5 years"])
+def test_a_purpose_or_a_column_is_text_whatever_it_looks_like(tmp_path, text):
+    recipe = RECIPE.replace('"readmission"', f'"{text}"').replace('"readmitted"', f'"{text}"')
+    assert broken(tmp_path, recipe, purposes=(text,)) == []
+
+
+def test_a_script_is_code(tmp_path):
+    (sentence,) = broken(tmp_path, '[task]\nname = "script"\nfile = "train.py"\n', tasks=("script",))
+    assert sentence.startswith("`code` allows none")
+
+
+def test_a_site_may_distrust_the_servers_noise(tmp_path):
+    recipe = RECIPE.replace("example_", "")
+    assert broken(tmp_path, recipe) == []
+    (sentence,) = broken(tmp_path, recipe, trust_server_noise=False)
+    assert sentence.startswith("`trust_server_noise = false`")
+    assert broken(tmp_path, recipe.replace("max_eps", 'noise = "distributed"\nmax_eps'), trust_server_noise=False) == []
+
+
+def test_pretrained_models_are_limited_before_any_is_loaded(tmp_path):
+    recipe = RECIPE.replace('name = "table"', 'name = "text"\nmodel = "someone/anything"')
+    assert broken(tmp_path, recipe, tasks=("text",), models=("someone/*",)) == []
+    assert broken(tmp_path, recipe, tasks=("text",), models=()) == ["`models` does not allow `someone/anything`"]

@@ -1,0 +1,307 @@
+"""What leaves a site, when a server asks for whatever it likes. Epsilons are compared with those of dp-accounting."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+from dataclasses import replace
+from datetime import date, timedelta
+
+import dp_accounting
+import pytest
+from dp_accounting.pld import PLDAccountant
+
+from quorate.core.errors import DataError, QuorateError
+from quorate.engines.grpc.client_runtime import compute_reply
+from quorate.engines.grpc.client_storage import ClientStore
+from quorate.federated import Request
+from quorate.network.identity import provisioning
+from quorate.runs.federation import client as client_module
+from quorate.runs.federation import common_task
+from quorate.runs.recipe.recipe import parse
+from quorate.sites.officer import report
+from quorate.sites.site import exit_gate, violations, work
+from quorate.sites.site.rules import Rules
+from quorate.sites.site.site import Training, now
+
+FEATURES = """
+l2 = 0.01
+features = [
+    {name = "age", kind = "number", center = 50.0, scale = 10.0},
+    {name = "sick", kind = "category", categories = ["no", "yes"]},
+]
+"""
+RECIPE = """
+workers = 3
+[task]
+name = "table"
+file = "ward.csv"
+target = "sick"
+model = "linear"
+{task}
+[program]
+name = "federated"
+rounds = {rounds}
+batch = 16
+quorum = 3
+[optimizer]
+name = "sgd"
+lr = 0.1
+[privacy]
+{privacy}
+"""
+LOCAL = 'clip_norm = 1.0\nnoise = "local"\nnoise_multiplier = 4.0\nmax_epsilon = 2.0'
+CENTRAL = "clip_norm = 1.0\nnoise_multiplier = 4.0\nmax_epsilon = 2.0"
+DP_SGD = "example_clip_norm = 1.0\nexample_noise_multiplier = 4.0\nmax_epsilon = 2.0"
+
+
+def write_table(folder, rows=200, per_person=1):
+    chance, lines = random.Random(0), ["patient,age,town,sick"]
+    for row in range(rows):
+        age, town = chance.gauss(50, 10), "Tinyville" if row < 8 else "City"
+        lines.append(f"P{row // per_person},{age:.1f},{town},{'yes' if age > 50 else 'no'}")
+    (folder / "ward.csv").write_text("\n".join(lines) + "\n")
+
+
+def gaussian(noise, times, delta=1e-5):
+    return dp_accounting.get_epsilon_gaussian(noise / times**0.5, delta)
+
+
+@pytest.fixture(scope="module")
+def bundle(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("federation") / "net"
+    provisioning.init(folder, hosts=["127.0.0.1"])
+    provisioning.invite(folder, "north")
+    return folder / "invitations" / "north.json"
+
+
+class Ward:
+    """A site with a table, whose server is a list of requests."""
+
+    def __init__(self, folder, bundle, monkeypatch):
+        self.place = work.Place(bundle, folder / "home", folder / "data")
+        self.site, self.patch, self.errors = self.place.site, monkeypatch, []
+        self.site.create()
+        self.place.data.mkdir()
+        write_table(self.place.data)
+
+    def offer(self, privacy="", task=FEATURES, rounds=2):
+        training = Training(id=f"{len(self.site.trainings()):016x}", name="study", offered=now())
+        self.site.recipe(training.id).write_text(RECIPE.format(task=task, privacy=privacy, rounds=rounds))
+        self.site.save(training)
+        return training.id
+
+    def decide(self, id, **rules):
+        work.decide(self.place, id, make_rules(**rules))
+        return self.site.load(id)
+
+    def take_part(self, id, requests, **rules):
+        """Return the replies to (kind, round, numbers), whatever the site has decided."""
+        ward, replies = self, []
+
+        class Connection:
+            def __init__(self, identity, runtime, home, settings, log):
+                self.runtime, self.store = runtime, ClientStore(home / ("a" * 32))
+
+            async def run(self, give_up):
+                for kind, round, numbers in requests:
+                    limits = self.runtime.limits(kind)
+                    tensors = {
+                        name: tuple(part.new_zeros(part.shape) for part in each) for name, each in limits.items()
+                    }
+                    try:
+                        request = Request(round, tensors, numbers, kind)
+                        replies.append(compute_reply(self.runtime, self.store, "1" * 32, request, 1 << 20))
+                    except QuorateError as error:
+                        ward.errors.append(self.runtime.explain(error))
+                        raise
+                return {}
+
+        self.patch.setattr(client_module, "FederationClient", Connection)
+        self.site.save(self.site.load(id).model_copy(update={"started": now(), "accounted": True}))
+        asyncio.run(work.take_part(self.place, id, make_rules(**rules)))
+        return replies
+
+
+def make_rules(**rules):
+    return Rules(**{"tasks": ("table",), "approve": "rules", "secure_aggregation": False} | rules)
+
+
+def rounds(count, **numbers):
+    return [("train", round, numbers) for round in range(count)]
+
+
+@pytest.fixture
+def ward(tmp_path, bundle, monkeypatch):
+    monkeypatch.setattr(work, "write_report", lambda place, id: None)
+    return Ward(tmp_path, bundle, monkeypatch)
+
+
+@pytest.fixture
+def without_early_answer(monkeypatch):
+    """The gate alone has to hold."""
+    monkeypatch.setattr(violations, "of_recipe", lambda recipe, rules, spent: [])
+    monkeypatch.setattr(work, "_check_budget", lambda *arguments: None)
+
+
+def test_the_people_are_those_of_the_rows_that_are_trained_on(ward):
+    id = ward.offer(task=f"test = 0.9\n{FEATURES}")
+    training = ward.decide(id, min_people=100)
+    assert (training.state, training.rows) == ("refused", 20)
+    assert "20" not in training.why
+    assert ward.take_part(id, rounds(1), min_people=100) == []
+
+
+def test_a_server_cannot_ask_for_an_update_of_a_single_batch(ward):
+    id = ward.offer()
+    replies = ward.take_part(id, [("train", 0, {}), ("train", 1, {"steps": 1.0})], min_people=100)
+    assert [each.round for each in replies] == [0]
+    assert ward.errors == ["`min_people = 100`, and the update of round 2 would rest on fewer rows"]
+    assert [each["people"] for each in ward.site.sent()] == [160]
+
+
+@pytest.mark.parametrize(("least", "leaves"), [(40, True), (41, False)])
+def test_a_measure_on_few_test_rows_stays_at_the_site(ward, least, leaves):
+    (reply,) = ward.take_part(ward.offer(), [("evaluate", 2, {})], min_people=least)
+    assert ("value" in reply.numbers, "withheld" in reply.numbers) == (leaves, not leaves)
+
+
+@pytest.mark.parametrize("privacy", [LOCAL, DP_SGD])
+def test_under_a_limit_no_exact_measure_leaves(ward, privacy):
+    update, measure = ward.take_part(ward.offer(privacy), [*rounds(1), ("evaluate", 2, {})], epsilon_total=2.0)
+    assert update.numbers["loss"] == 0
+    assert "value" not in measure.numbers
+
+
+@pytest.mark.usefixtures("without_early_answer")
+@pytest.mark.parametrize("privacy", [LOCAL, CENTRAL])
+@pytest.mark.parametrize("limit", ["epsilon_total", "epsilon_year"])
+def test_a_server_that_asks_again_and_again_gets_what_the_limit_allows(ward, privacy, limit):
+    lenient = privacy.replace("max_epsilon = 2.0", "delta = 0.001")
+    replies = ward.take_part(ward.offer(lenient), [("train", 0, {})] * 20, **{limit: 2.0})
+    assert gaussian(4.0, len(replies)) <= 2.0 < gaussian(4.0, len(replies) + 1)
+    assert ward.site.spent().total == pytest.approx(gaussian(4.0, len(replies)))
+    assert ward.take_part(ward.offer(lenient), rounds(1), **{limit: 2.0}) == []
+    assert [each.state for each in ward.site.trainings()] == ["refused", "refused"]
+
+
+@pytest.mark.usefixtures("without_early_answer")
+@pytest.mark.parametrize(
+    ("privacy", "rules"),
+    [
+        ("", {"epsilon_total": 9.0}),
+        ("example_clip_norm = 1.0", {"epsilon_total": 9.0}),
+        (CENTRAL, {"epsilon_total": 9.0, "trust_server_noise": False}),
+        ("", {"secure_aggregation": True}),
+    ],
+)
+def test_an_update_without_the_protection_that_the_rules_ask_for_does_not_leave(ward, privacy, rules):
+    assert ward.take_part(ward.offer(privacy), rounds(1), **rules) == []
+    assert ward.site.sent() == []
+
+
+def test_no_message_leaves_after_the_last_day(ward, monkeypatch):
+    class Tomorrow(date):
+        today = staticmethod(lambda: date.today() + timedelta(days=1))
+
+    monkeypatch.setattr(exit_gate, "date", Tomorrow)
+    assert ward.take_part(ward.offer(), rounds(1), until=date.today()) == []
+    assert ward.errors[0].startswith("`until`")
+
+
+def test_both_kinds_of_noise_go_into_one_account(ward):
+    ward.take_part(ward.offer(LOCAL), rounds(1))
+    ward.take_part(ward.offer(DP_SGD), rounds(2))
+    steps = dp_accounting.PoissonSampledDpEvent(16 / 160, dp_accounting.GaussianDpEvent(4.0))
+    one_person = dp_accounting.GaussianDpEvent(4.0 / 2)  # who can turn the site's clipped update around
+    expected = PLDAccountant().compose(steps, 20).compose(one_person).get_epsilon(1e-5)
+    assert ward.site.spent().total == pytest.approx(expected, rel=0.01)
+
+
+def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward):
+    write_table(ward.place.data, per_person=2)
+    ward.take_part(ward.offer(DP_SGD), rounds(1), person="patient")
+    two_rows = dp_accounting.dp_event.MixtureOfGaussiansDpEvent(4.0, [0, 1, 2], [0.81, 0.18, 0.01])
+    exact = PLDAccountant(value_discretization_interval=1e-2).compose(two_rows, 10).get_epsilon(1e-5)
+    assert exact <= ward.site.spent().total < 3 * exact
+
+
+def test_the_early_answer_says_how_many_rounds_the_account_has_room_for(ward):
+    room = max(count for count in range(1, 30) if gaussian(4.0, count) <= 2.0)
+    training = ward.decide(ward.offer(f"{CENTRAL}\ndelta = 0.005", rounds=20), epsilon_total=2.0)
+    assert training.state == "refused"
+    assert training.why == f"`epsilon_total = 2` at `delta = 1e-05` leaves room for {room} of its 20 rounds"
+    training = ward.decide(ward.offer(CENTRAL, rounds=20), epsilon_total=2.0)  # which `max_epsilon` ends in time
+    assert training.state == "accepted"
+    assert f"room for {room} of its 20 rounds" in training.warning
+
+
+def test_a_restored_home_does_not_lower_the_account(ward, tmp_path):
+    ward.place = replace(ward.place, account_copy=tmp_path / "copy.json")
+    shutil.copytree(ward.site.home, tmp_path / "backup")
+    assert len(ward.take_part(ward.offer(CENTRAL, rounds=4), rounds(4), epsilon_total=2.0)) == 4
+    shutil.rmtree(ward.site.home)
+    shutil.copytree(tmp_path / "backup", ward.site.home)
+    ward.offer()  # so that the next one is another training
+    assert ward.decide(ward.offer(CENTRAL), epsilon_total=2.0).state == "refused"
+
+
+def test_nothing_is_read_before_a_person_approves(ward, monkeypatch):
+    id, guard = ward.offer(), work.guard_data
+    monkeypatch.setattr(work, "guard_data", lambda rules: pytest.fail("the data gate was opened"))
+    training = ward.decide(id, approve="ask")
+    assert (training.state, training.rows, training.named["files"]) == ("asked", None, ("ward.csv",))
+    assert ward.take_part(id, rounds(1), approve="ask") == []
+    monkeypatch.setattr(work, "guard_data", guard)
+    ward.site.decide(id, refuse=False, who="Ada")
+    training = ward.decide(id, approve="ask")
+    assert (training.state, training.decided_by, training.rows) == ("accepted", "Ada", 160)
+
+
+def test_an_approval_outlasts_a_missing_file(ward):
+    id = ward.offer()
+    ward.decide(id, approve="ask")
+    ward.site.decide(id, refuse=False, who="Ada")
+    (ward.place.data / "ward.csv").unlink()
+    training = ward.decide(id, approve="ask")
+    assert training.why.startswith("this site can't take part: a file is missing (`ward.csv`")
+    write_table(ward.place.data)
+    assert ward.decide(id, approve="ask").state == "accepted"
+
+
+def test_an_error_that_quotes_a_cell_stays_at_the_site(ward):
+    id = ward.offer()
+    recipe = parse(ward.site.recipe(id).read_text(), "study", ward.site.home)
+    gate = exit_gate.SiteGate(make_rules(), recipe, id, None, None, print)
+    said = gate.release_error(DataError("column `age` holds `Erika Muster` in line 17"))
+    assert said == "its data don't fit the recipe (`age`); the site's log has the details"
+
+
+@pytest.mark.parametrize(("per_person", "named"), [(1, ["City", "Tinyville"]), (4, ["City"])])
+def test_a_category_of_few_people_is_not_named_however_many_rows_they_have(ward, monkeypatch, per_person, named):
+    write_table(ward.place.data, per_person=per_person)
+    questions = []
+
+    async def refuse(identity, question, settings):
+        questions.append(question)
+        return common_task.Answer(state="refused")
+
+    monkeypatch.setattr(common_task, "ask", refuse)
+    ward.take_part(ward.offer(task=""), [], person="patient", never=("patient",))
+    assert {each["name"]: each.get("categories") for each in questions[0].own} == {
+        "age": None,
+        "town": named,
+        "sick": ["no", "yes"],
+    }
+    assert [(each["kind"], each["people"]) for each in ward.site.sent()] == [("columns", 200 // per_person)]
+
+
+def test_the_officer_reads_what_the_gates_have_recorded(ward, tmp_path):
+    id = ward.offer(DP_SGD)
+    ward.take_part(id, rounds(2), never=("town",), epsilon_total=2.0)
+    page, messages = report.write(ward.site.home, id, to=tmp_path / "report.html")
+    steps = dp_accounting.PoissonSampledDpEvent(16 / 160, dp_accounting.GaussianDpEvent(4.0))
+    assert f"Epsilon is at most {PLDAccountant().compose(steps, 20).get_epsilon(1e-5):.3g}" in page.read_text()
+    assert "Columns that were held back" in page.read_text()
+    assert messages.read_text().splitlines()[1].endswith(",160,noise of this site")
