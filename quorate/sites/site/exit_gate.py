@@ -21,7 +21,7 @@ from quorate.federated.client import Client, ClientTask
 from quorate.federated.protected_updates import NAME as PROTECTED
 from quorate.federated.remote_evaluation import WITHHELD
 from quorate.privacy.differential.ledger import Charge
-from quorate.privacy.secure_aggregation import KINDS
+from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
@@ -156,7 +156,8 @@ class SiteGate(ExitGate):
         if self._counts_are_paid is None:
             self._noise.clear()
             people = min(self._count_planned(self._clients, task), default=people)
-            self._require_people(people, f"the update of round {task.request.round + 1} would rest on")
+            # This ends no training: a later request may allow more steps.
+            self._require_people(people, f"the update of round {task.request.round + 1} would rest on", Refused)
         memory, reply = compute(task)
         is_masked = self._clients.protected is not None and reply.messages.keys() == {PROTECTED}
         if self._rules.secure_aggregation and not is_masked:
@@ -190,11 +191,11 @@ class SiteGate(ExitGate):
         numbers: dict[str, Any] = {name: each for name, each in reply.numbers.items() if name not in ("value", "rises")}
         return memory, replace(reply, numbers=numbers | {WITHHELD: 1.0})
 
-    def _require_people(self, people: int, subject: str) -> None:
+    def _require_people(self, people: int, subject: str, error: type[QuorateError] = RuleBroken) -> None:
         rules = self._rules
         if people < rules.min_people:
             self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
-            raise RuleBroken(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
+            raise error(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
 
     def _pay(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
         """Charge the account for the message in preparation, and return which noise protects it.
