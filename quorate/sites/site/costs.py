@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.differential.accounting import Release, normalized
+from quorate.privacy.differential.accounting import Release, import_accounting, normalized
 from quorate.privacy.differential.ledger import Charge, Unit
 from quorate.privacy.differential.tree_noise import sensitivity
 
@@ -97,7 +97,5 @@ def compose(costs: Iterable[Cost]) -> dict[Release, float]:
 
 def cost_of_epsilon(epsilon: float, delta: float) -> Cost:
     """Return the cost of one Gaussian mechanism that has a given epsilon."""
-    from quorate.privacy.differential.accounting import import_accounting
-
     deviation = float(import_accounting().get_sigma_gaussian(epsilon, delta))
-    return Cost("client", _GAUSSIAN, deviation**-2)
+    return Cost("client", _GAUSSIAN, (1 - 1e-9) / deviation**2)  # rounding must not take it above a limit
