@@ -331,7 +331,8 @@ class QueueServer:
                     if has_lost and tally.able < training.needed:
                         return _failed(self._too_few(training, tally))
                     training.not_before = time.monotonic() + _RESTART
-                    return _interrupted(self._too_few(training, tally))
+                    again = "" if is_short else "it begins again, as a client has left before the first round: "
+                    return _interrupted(again + self._too_few(training, tally))
             await asyncio.sleep(_LOOK)
         return _Outcome("cancelled", "", "cancelled")
 

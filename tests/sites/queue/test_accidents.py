@@ -22,6 +22,8 @@ from quorate.sites.queue.entries import Queue
 from tests.network.conftest import healthy  # noqa: F401
 from tests.sites.queue.test_serve import RECIPE, when
 
+pytestmark = pytest.mark.integration
+
 
 class Stage:
     """A server whose trainings only record their cohort, and do what `behaviour` says."""
