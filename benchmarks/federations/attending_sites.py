@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 
@@ -31,8 +31,9 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.sites.protocol import Offer
 from quorate.sites.queue.entries import OVER, Entry, Queue
+from quorate.sites.queue.offers import OpenTraining, open_training
 from quorate.sites.queue.recipes import id_of, resolved
-from quorate.sites.queue.serve import QueueServer, _Open
+from quorate.sites.queue.serve import QueueServer
 from quorate.sites.site.site import HAS_SENT, Site
 
 SITES = ("north", "south", "west", "east")
@@ -167,17 +168,14 @@ def write_tables(folder: Path, seed: int) -> None:
     (folder / "staff.csv").write_text("person,name,age,ward,again\n")
 
 
-class Careless(QueueServer):
-    """A server that offers recipes as they are."""
-
-    def _opened(self, entry: Entry) -> Any:
-        try:
-            return super()._opened(entry)
-        except (QuorateError, OSError):
-            clients = len(self.identity.registry.clients)
-            text, id = (self.queue.folder / entry.recipe).read_text(), id_of(entry.name, entry.digest, clients)
-            any_recipe = resolved(self.queue.folder / "kept-as-it-is.toml", "any", clients)
-            return _Open(entry, any_recipe, Offer(id=id, name=entry.name, recipe=text), clients)
+def open_carelessly(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
+    """Offer a recipe as it is, also if the server would refuse it."""
+    try:
+        return open_training(queue, entry, clients)
+    except (QuorateError, OSError):
+        text, id = (queue.folder / entry.recipe).read_text(), id_of(entry.name, entry.digest, clients)
+        any_recipe = resolved(queue.folder / "kept-as-it-is.toml", "any", clients)
+        return OpenTraining(entry, any_recipe, Offer(id=id, name=entry.name, recipe=text), clients, clients)
 
 
 class World:
@@ -298,7 +296,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.serve:
         queue, identities = options.serve
-        run_until_signal(Careless(Queue(queue), ServerIdentity.load(identities)).serve())
+        with patch("quorate.sites.queue.offers.open_training", open_carelessly):
+            run_until_signal(QueueServer(Queue(queue), ServerIdentity.load(identities)).serve())
         return
     folder = Path(tempfile.mkdtemp(prefix="attending-sites-"))
     world = World(folder)

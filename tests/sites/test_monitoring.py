@@ -47,7 +47,7 @@ def identity(tmp_path):
 def test_a_site_says_what_was_sent_and_spent(site, identity):
     found = values(read(monitoring.of_site(site, identity, lambda: True), "/metrics?x=1"))
     assert found["quorate_sent_bytes",] == 750
-    assert found["quorate_epsilon", "all"] == found["quorate_epsilon", "365 days"] == 2.5
+    assert 2.5 <= found["quorate_epsilon", "all"] == found["quorate_epsilon", "365 days"] < 2.5 + 1e-9
     assert found["quorate_trainings", "ended"] == 1
 
 

@@ -56,6 +56,7 @@ class Lab:
         self.log = []
         self.queue = Queue(folder / "queue")
         self.queue.folder.mkdir()
+        (folder / "data").mkdir()  # the data gate watches this folder in the whole process
         identity = ServerIdentity.load(identities)
         port = identity.registry.port
         ports = Ports(f"127.0.0.1:{port}", "127.0.0.1:0")
@@ -65,7 +66,7 @@ class Lab:
             path = folder / f"{number}.toml"
             path.write_text(text)
             bundle = identities / "invitations" / f"{identity.registry.clients[number].name}.json"
-            self._places.append((bundle, folder / f"home{number}", folder, path))
+            self._places.append((bundle, folder / f"home{number}", folder / "data", path))
         self.restart()
 
     def until(self, condition, *more):
@@ -228,7 +229,7 @@ def test_a_repaired_file_repairs_the_training(lab, monkeypatch):
         while "holds no `sick.csv`" not in "".join(it.log):
             await asyncio.sleep(0.05)
         rows = [f"{number % 50},{'yes' if number % 50 > 25 else 'no'}" for number in range(200)]
-        (it.sites[0].site.home.parent / "sick.csv").write_text("\n".join(["age,sick", *rows]))
+        (it.queue.folder.parent / "data/sick.csv").write_text("\n".join(["age,sick", *rows]))
 
     it.until(lambda: it.states().get("one") in OVER, repair())
     assert it.states() == {"one": "finished"}
