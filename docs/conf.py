@@ -19,6 +19,7 @@ NAVIGATION = {
         "recipes",
         "machines",
         "troubleshooting",
+        "limits",
     ],
     "What if my machines are slow or small?": ["compression", "parallel", "placement"],
     "What if the data must stay where it is?": ["federated", "vertical", "privacy", "privacy-audit"],

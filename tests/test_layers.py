@@ -160,6 +160,7 @@ def test_the_report_reads_folders_only():
         "quorate.core.errors",
         "quorate.core.extras",
         "quorate.core.jsonl",
+        "quorate.core.terminal",
         "quorate.core.units",
     )
     strange = [
@@ -350,7 +351,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     for line, most in zip(
-        done.stdout.splitlines(), (100, 145), strict=True
+        done.stdout.splitlines(), (105, 155), strict=True
     ):  # the second one with the diagnosis and the report
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         assert len(loaded) < most, sorted(loaded)

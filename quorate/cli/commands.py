@@ -22,9 +22,10 @@ import quorate
 from quorate.cli.declarations import GROUPS, declared
 from quorate.cli.elapsed_time import measured
 from quorate.core import torchrun
-from quorate.core.errors import QuorateError, QuorateWarning, suggestion
+from quorate.core.errors import QuorateError, QuorateWarning, format_error, suggestion
 from quorate.core.extras import EXTRAS, installation
 from quorate.core.memory import keep_freed_memory
+from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
 
 if TYPE_CHECKING:
     import typer
@@ -114,7 +115,7 @@ def _main(words: list[str]) -> None:
         sys.exit(0)
     if words[0] not in declared():
         known = [name for name, each in declared().items() if each.group is not None]
-        print(f"error: unknown command `{words[0]}`\nhint: {suggestion(words[0], known)}", file=sys.stderr)
+        print(f"error: unknown command `{escape_line(words[0])}`\nhint: {suggestion(words[0], known)}", file=sys.stderr)
         sys.exit(2)
     with measured():
         status = _run(words[0])
@@ -154,7 +155,9 @@ _with_place = warnings.formatwarning
 
 def _formatted(message: Warning | str, category: type[Warning], *place: Any, **more: Any) -> str:
     """Return the text of a warning, with its place in the source only if that tells the user something."""
-    return f"warning: {message}\n" if category is QuorateWarning else _with_place(message, category, *place, **more)
+    if category is QuorateWarning:
+        return f"warning: {escape_paragraph(str(message))}\n"
+    return escape_controls(_with_place(message, category, *place, **more))
 
 
 def _run(name: str) -> int:
@@ -175,7 +178,7 @@ def _run(name: str) -> int:
     try:
         status = application(name)(standalone_mode=False)  # typer returns a command's status; 130 for Ctrl-C
     except QuorateError as error:
-        err_console.print("\n".join([f"error: {error}", *getattr(error, "__notes__", [])]), markup=False)
+        err_console.print(format_error(error))
         return 1
     except ModuleNotFoundError as error:
         missing = str(error.name).partition(".")[0]
@@ -188,6 +191,10 @@ def _run(name: str) -> int:
         if error.filename is None:
             raise
         err_console.print(f"error: `{error.filename}`: {error.strerror}", markup=False)
+        return 1
+    except MemoryError:
+        err_console.print("error: this machine's memory is used up")
+        err_console.print("hint: use smaller files, or smaller sizes in the recipe, such as `batch` and `workers`")
         return 1
     except wrong_usage as error:
         if error.format_message():  # without any words, the help has been printed

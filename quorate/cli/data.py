@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 from rich.table import Table
 
 from quorate.cli.declarations import Command
 from quorate.cli.options import Json, out_console
 from quorate.core.errors import RunError
 from quorate.core.files import to_json, typed, write_atomically
+from quorate.core.terminal import escape_line
 
 
 @Command("Plan", 6, "show how the columns of a table are read")
@@ -36,10 +36,10 @@ def data(
     table = Table("column", "read as", "values", "missing", "note", box=None, pad_edge=False, header_style="")
     for each in found:
         missing = str(each.missing) if each.missing else ""
-        table.add_row(*map(escape, (each.name, each.kind, each.values, missing, each.note)))
+        table.add_row(*map(escape_line, (each.name, each.kind, each.values, missing, each.note)))
     out_console.print(f"{file}: {len(rows):,} rows", markup=False)
     for note in rows.notes:
-        out_console.print(note, markup=False)
+        out_console.print(escape_line(note))
     out_console.print(table)
     if write:
         where = folder / SITE

@@ -16,6 +16,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.extras import require
 from quorate.core.files import to_json
 from quorate.core.log import dated
+from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
     from quorate.sites.site.attend import Attendant  # needs gRPC
@@ -125,7 +126,7 @@ def log(
         else:
             mark = "! " if line["problem"] else "  "
             out_console.print(
-                f"{line['time'][:19].replace('T', ' ')} {mark}{name}{': ' * bool(name)}{line['text']}", markup=False
+                escape_line(f"{line['time'][:19].replace('T', ' ')} {mark}{name}{': ' * bool(name)}{line['text']}")
             )
 
 

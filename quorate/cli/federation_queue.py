@@ -15,6 +15,7 @@ from quorate.cli.federation_identity import write_output
 from quorate.cli.options import Json, err_console, out_console
 from quorate.core.errors import RecipeError
 from quorate.core.files import to_json, typed
+from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
     from quorate.sites.queue.entries import Queue
@@ -91,7 +92,8 @@ def queue(
     for each in entries:
         since = each.ended or each.started or each.submitted
         state = "interrupted" if each.state == "running" and not served else each.state
-        trainings.add_row(*map(Text, (each.name, state, str(each.priority), since[:16].replace("T", " "), each.why)))
+        cells = (each.name, state, str(each.priority), since[:16].replace("T", " "), each.why)
+        trainings.add_row(*map(escape_line, cells))
     clients = Table("client", "state", "trainings", box=None)
     for site in sites:
         decisions = (f"{name}: {each['state']}" for name, each in site["trainings"].items())
@@ -99,7 +101,7 @@ def queue(
     out_console.print(trainings, clients, sep="\n\n")
     for line in events[-_EVENTS:]:
         training = f"{line['training']}: " if line["training"] else ""
-        out_console.print(f"{line['time'][:19].replace('T', ' ')} {training}{line['text']}", markup=False)
+        out_console.print(escape_line(f"{line['time'][:19].replace('T', ' ')} {training}{line['text']}"))
 
 
 def _no_server(folder: Path) -> str:
@@ -120,7 +122,7 @@ def _wait(held: Queue) -> None:
             lines = [f"`{each.name}` waits: {each.why}" for each in pending if each.why]
         for line in lines:
             if line not in said:
-                err_console.print(Text(line), soft_wrap=True)
+                err_console.print(escape_line(line))
         said = lines
         time.sleep(_LOOK)
 

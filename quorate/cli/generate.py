@@ -13,6 +13,7 @@ from quorate.cli.options import RunFolder, err_console
 from quorate.cli.predict import Whose
 from quorate.core.errors import RecipeError
 from quorate.core.files import to_json
+from quorate.core.terminal import escape_controls
 
 
 @Command("Use the model", 2, "continue a text, or answer, with a language model")
@@ -65,7 +66,7 @@ def generate(
         for piece in pieces:
             text, finish, last = text + piece.text, piece.finish, piece.tokens
             if not as_json:
-                print(piece.text, end="", flush=True)
+                print(escape_controls(piece.text) if sys.stdout.isatty() else piece.text, end="", flush=True)
         count += last
         texts.append({"prompt": prompt, "text": text, "tokens": last, "finish": finish})
         if not as_json:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 from rich.table import Table
 
 from quorate.cli.declarations import Command
@@ -36,7 +35,7 @@ def check(
     lines[2:2] = forecast.summary(chosen, data)  # after the program and the workers
     table = Table(show_header=False, box=None, pad_edge=False)
     for label, text in lines if details else essential(lines):
-        table.add_row(label, escape(text))
+        table.add_row(label, text)
     out_console.print(f"{recipe}: ok", markup=False)
     out_console.print(table)
     for hint in found.hints:
@@ -110,13 +109,13 @@ def list_parts(
         return
     for folder in folders:
         kind = next(kind for kind, its in registry.KINDS.items() if its == folder)
-        out_console.print(f"[bold]{folder}[/bold]")
+        out_console.print(folder, style="bold")
         for part, line in registry.in_recipes(kind).items():
             out_console.print(f"  {part:20} {line}", markup=False)
     if name is not None:
         out_console.print("`quorate list NAME` lists the settings of a part", markup=False)
         return
-    out_console.print("[bold]recipes[/bold]")
+    out_console.print("recipes", style="bold")
     for ready, path in bundled.recipes().items():
         comment = path.read_text(encoding="utf-8-sig").splitlines()[0].lstrip("# ")
         out_console.print(f"  {ready:32} {comment}", markup=False)

@@ -6,17 +6,17 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 
 from quorate.cli.elapsed_time import elapsed_seconds
 from quorate.core.files import to_json
+from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
 from quorate.runs.progress import progress_bar as progress_bar
 from quorate.runs.progress import shown as shown
 
 INTERRUPTED = 130
 """The exit status that shells give to Ctrl-C."""
-out_console = Console(highlight=False, soft_wrap=True)
+out_console = TextConsole()
 
 RecipeFile = Annotated[Path, typer.Argument(help="A ready recipe, or the path of a TOML file.", show_default=False)]
 RunFolder = Annotated[Path, typer.Argument(help="A run's folder.", show_default=False)]

@@ -86,11 +86,11 @@ def _table(plan: Plan) -> Table:
     table = Table(box=None, pad_edge=False)
     table.add_column("")
     for title in ("latency", "sent", "samples/s", *([f"energy of {plan.tiers[0].name}"] if energy else []), "accuracy"):
-        table.add_column(escape(title), justify="right")
+        table.add_column(title, justify="right")
     for name, option in {**plan.alternatives, "this plan": plan.best}.items():
         found = option.forecast
         table.add_row(
-            escape(name),
+            name,
             units.seconds(found.seconds),
             units.size(found.sent_bytes),
             units.plain(1 / found.interval) if found.interval else units.NOTHING,

@@ -13,6 +13,7 @@ from quorate.cli.extensions import extension
 from quorate.cli.options import Data, Machines, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
+from quorate.core.terminal import escape_controls
 
 if TYPE_CHECKING:
     pass
@@ -70,13 +71,16 @@ def predict(
     from quorate.runs import final_model
     from quorate.serving import prediction_files
 
-    final = final_model.load(run, data, client)
+    load = final_model.load if private or inputs is None else final_model.load_for_inputs
+    final = load(run, data, client)
     if private:
         extension("private")(final, inputs, cluster, out, as_json)
         return
     if cluster is not None:
         raise RunError("--cluster describes the machines of a private prediction", "--private --cluster ...")
     rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
+    if rows is not None and out is not None:
+        prediction_files.require_room(out, len(rows.x))
     if rows is None:
         found = final_model.predicted(final, final_model.outputs_on_test_data(final), keep=out is not None)
     else:
@@ -96,7 +100,10 @@ def predict(
         keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
         print(to_json({"measures": found.measures, **keys, "prediction": [sample.tolist() for sample in each]}))
     elif out is None and table is not None:
-        print(prediction_files.to_csv(table), end="")
+        exact = prediction_files.to_csv(table)
+        print(shown := escape_controls(exact), end="")
+        if shown != exact:
+            err_console.print("control characters are shown as escape sequences; --out FILE.csv keeps them")
     elif out is None:
         for sample in each:
             print(*sample.reshape(-1).tolist())
@@ -116,7 +123,7 @@ def export(
     """
     from quorate.runs import final_model
 
-    final = final_model.load(run, data, client)
+    final = final_model.load_for_inputs(run, data, client)
     name = "model" if client is None else f"model-{client}"
     if form == Form.SAFETENSORS:
         where = final_model.to_safetensors(final, out or run / f"{name}.safetensors")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -25,6 +24,7 @@ from quorate.cli.options import (
     shown,
 )
 from quorate.core.errors import QuorateError, RecipeError, Stopped
+from quorate.core.log import print_event
 
 Given = ParamSpec("Given")
 
@@ -48,7 +48,7 @@ def _naming_stopped_runs(command: Callable[Given, None]) -> Callable[Given, None
 
 def log(text: str) -> None:
     """Print an event of a run, such as a worker that leaves."""
-    print(text, file=sys.stderr, flush=True)
+    print_event(text)
 
 
 @Command("Try and run", 1, "run a recipe: simulated, on local processes, or under torchrun", resumable=True)

@@ -15,6 +15,7 @@ from quorate.cli.declarations import Command
 from quorate.cli.federation_identity import require_installed
 from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, shown
 from quorate.core.errors import RecipeError
+from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
     from quorate.serving.endpoint.roles import Running
@@ -183,4 +184,4 @@ def _stopped_by_ctrl_c() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
-    err_console.print(text, markup=False, soft_wrap=True)
+    err_console.print(escape_line(text))

@@ -15,6 +15,7 @@ from quorate.cli.federation_identity import require_installed
 from quorate.cli.options import Data, Json, RecipeFile, Seed, err_console, out_console, print_result, shown
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem, dated
+from quorate.core.terminal import escape_line
 
 app = typer.Typer(no_args_is_help=True)
 _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
@@ -144,5 +145,5 @@ def _seconds(text: str) -> float:
 
 
 def _log(text: str) -> None:
-    line = dated(text) if isinstance(text, Problem) else text
+    line = dated(text) if isinstance(text, Problem) else escape_line(text)
     err_console.print(line, markup=False, soft_wrap=True)

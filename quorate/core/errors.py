@@ -17,6 +17,8 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
+
 
 class QuorateError(Exception):
     """An error that a user can correct; the message has the problem, its place, and what is accepted.
@@ -30,9 +32,22 @@ class QuorateError(Exception):
         self.problem, self.hint = problem, hint
         super().__init__(problem if hint is None else f"{problem}\nhint: {hint}")
 
+    def __str__(self) -> str:
+        return escape_controls(super().__str__())
+
+
+def format_error(error: QuorateError) -> str:
+    """Return an error as commands print it; no further line of its problem can pass for a message of its own."""
+    problem = escape_controls(error.problem)
+    text = str(error).replace(problem, escape_paragraph(problem), 1)
+    return escape_controls("\n".join([f"error: {text}", *getattr(error, "__notes__", [])]))
+
 
 class QuorateWarning(UserWarning):
     """A warning about what a user has written; commands print its message alone."""
+
+    def __str__(self) -> str:
+        return escape_controls(super().__str__())
 
 
 class RecipeError(QuorateError):
@@ -88,5 +103,5 @@ def suggestion(given: str, known: Iterable[str]) -> str:
     """Return "did you mean `x`?" if a known name is close to the given one, else the list of known names."""
     names = sorted(known)
     if close := nearest(given, names):
-        return f"did you mean `{close}`?"
-    return "known: " + ", ".join(f"`{name}`" for name in names) if names else "nothing is accepted here"
+        return f"did you mean `{escape_line(close)}`?"
+    return "known: " + ", ".join(f"`{escape_line(name)}`" for name in names) if names else "nothing is accepted here"

@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import re
+import select
 import shlex
 import stat
 import tomllib
@@ -15,9 +16,18 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from quorate.core import limits
 from quorate.core.errors import DataError, RunError
 
-_MOST_PARTS = 100  # of a dotted key
+_MOST_BITS = 1000  # of a whole number; a larger one is no float, and may be too long to print
+_PIPE_MILLISECONDS = 1000  # in which a writer has to open a pipe
+_STRING_OR_COMMENT = re.compile(
+    r'"{3}(?:[^"\\]++|\\[\s\S]|"(?!""))*+"{0,5}|"(?:[^"\\\n]++|\\.)*+"?'
+    r"|'{3}(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?|#.*"
+)
+_IN_KEY = r"[^=,\n\[\]{}]"
+_LONG_WORD = re.compile(rf"(?<!{_IN_KEY}){_IN_KEY}{{{limits.NESTING},}}")
+_KEY = re.compile(rf"^[ \t]*+\[++{_IN_KEY}++\]|(?<!{_IN_KEY}){_IN_KEY}++=", re.MULTILINE)
 
 
 class WriteError(RunError, OSError):
@@ -121,13 +131,13 @@ def read_bounded(path: Path, most: int, what: str, links: bool = False) -> bytes
 
 
 def read_text(path: Path) -> str:
-    """Read a text in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
+    """Read a file of settings in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
 
     Raises:
         OSError: if it can't be read.
-        DataError: if it is no such text.
+        DataError: if it is no such text, or too long.
     """
-    content = path.read_bytes()
+    content = _read_limited(path)
     try:
         return content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
     except UnicodeDecodeError as error:
@@ -135,18 +145,59 @@ def read_text(path: Path) -> str:
         raise DataError(f"`{path}`: line {line} is not UTF-8", "save it as UTF-8") from error
 
 
+def _read_limited(path: Path) -> bytes:
+    """Read a file, a device or a pipe, as shells make it for `<(command)`, up to the limit of TOML files."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        is_pipe = stat.S_ISFIFO(os.fstat(file.fileno()).st_mode)
+        if is_pipe:
+            waiting = select.poll()
+            waiting.register(file, select.POLLIN)
+            waiting.poll(_PIPE_MILLISECONDS)
+        os.set_blocking(file.fileno(), True)
+        content = file.read(limits.TOML_BYTES + 1)
+    if is_pipe and not content:
+        raise DataError(f"`{path}` is a pipe to which nothing is written", "give the path of a file")
+    if len(content) > limits.TOML_BYTES:
+        raise DataError(
+            f"`{path}` has more than {limits.TOML_BYTES:,} bytes, too many for a file of settings",
+            "give the path of a TOML file",
+        )
+    return content
+
+
 def parsed_toml(text: str) -> dict[str, Any]:
     """Return the tables of a TOML text.
 
     Raises:
-        tomllib.TOMLDecodeError: if it is not valid, or nested deeper than anybody writes, which would take long.
+        tomllib.TOMLDecodeError: if it is not valid, or has more keys or levels than the limits allow.
     """
-    if any(line.partition("=")[0].count(".") > _MOST_PARTS for line in text.splitlines()):
-        raise tomllib.TOMLDecodeError(f"a key has more than {_MOST_PARTS} parts")
+    _require_keys(_STRING_OR_COMMENT.sub("_", text))
     try:
-        return tomllib.loads(text)
+        whole = tomllib.loads(text)
     except RecursionError:
         raise tomllib.TOMLDecodeError("its values are nested too deeply") from None
+    except tomllib.TOMLDecodeError:
+        raise
+    except ValueError:  # of `int`
+        raise tomllib.TOMLDecodeError("a number has too many digits") from None
+    level: list[Any] = [whole]
+    for _ in range(limits.NESTING + 2):
+        if any(isinstance(each, int) and each.bit_length() > _MOST_BITS for each in level):
+            raise tomllib.TOMLDecodeError("a number has too many digits")
+        held = (each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list))
+        if not (level := [value for values in held for value in values]):
+            return whole
+    raise tomllib.TOMLDecodeError("its values are nested too deeply")
+
+
+def _require_keys(bare: str) -> None:
+    """Refuse a TOML text, without its strings and comments, whose keys would take `tomllib` long or much memory."""
+    if any(each.count(".") > limits.NESTING for each in _LONG_WORD.findall(bare)):
+        raise tomllib.TOMLDecodeError(f"a key has more than {limits.NESTING} parts")
+    parts = 0
+    for key in _KEY.finditer(bare):
+        if (parts := parts + key[0].count(".") + 1) > limits.TOML_KEYS:
+            raise tomllib.TOMLDecodeError(f"it has more than {limits.TOML_KEYS:,} keys")
 
 
 def require_replaceable(path: Path) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 import time
 
+from quorate.core.terminal import escape_line, escape_paragraph
+
 
 class Problem(str):
     """A line about something that went wrong."""
@@ -13,9 +15,15 @@ class Problem(str):
 
 
 def dated(text: str) -> str:
-    """Return a line with the local time and its level, as the module `logging` names it."""
+    """Return a line with the local time and its level, as the module `logging` names it; see `escape_line`."""
     level = "WARNING" if isinstance(text, Problem) else "INFO"
-    return f"{time.strftime('%Y-%m-%d %H:%M:%S')} {level:7} {text}"
+    line = escape_line(text.replace("\nhint: ", "; hint: "))
+    return f"{time.strftime('%Y-%m-%d %H:%M:%S')} {level:7} {line}"
+
+
+def print_event(text: str) -> None:
+    """Print a text to standard error, without time and level; see `escape_paragraph`."""
+    print(escape_paragraph(text), file=sys.stderr, flush=True)
 
 
 def log_to_stderr(text: str) -> None:

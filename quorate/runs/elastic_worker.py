@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -17,6 +16,7 @@ from quorate.core import checkpoint, locks
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import write_atomically
+from quorate.core.log import print_event
 from quorate.core.prng import Rand, StepContext
 from quorate.core.state_names import joined, split
 from quorate.core.trees import Tree
@@ -221,7 +221,7 @@ class ElasticMember:
 
     def log(self, text: str) -> None:
         """Write to standard error."""
-        print(text, file=sys.stderr, flush=True)
+        print_event(text)
 
 
 def record_failure(member: ElasticMember, error: QuorateError) -> None:

@@ -12,6 +12,7 @@ import os
 import tempfile
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,7 +27,10 @@ from quorate.core.extras import install_command
 from quorate.core.files import require_replaceable, typed, write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder, workloads
-from quorate.tasks import Task, class_dimension, logits
+from quorate.runs.recipe.builders import VALIDATION
+from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks import Data, Task, class_dimension, logits
+from quorate.tasks.data.absent import without_data
 from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.gradient import Objective
 from quorate.training.training import Training
@@ -62,15 +66,44 @@ def load(run: Path, data: Path | None = None, client: int | None = None, *, need
             task's model, or there is no such client.
     """
     facts = run_folder.read(run)
-    data = (data or (Path(facts["data"]) if facts["data"] else None)) if needs_data else None
+    return _load(run, facts, _data_folder(facts, data) if needs_data else None, client)
+
+
+def load_for_inputs(run: Path, data: Path | None = None, client: int | None = None) -> Final:
+    """Return the trained model of a run, for new inputs or for export; see `load`.
+
+    A run of the task `table` has stored how columns become inputs, so its table is not read: it may have changed, or be
+    gone. Two samples of zeros stand in for the test data, and show the shapes.
+    """
+    facts = run_folder.read(run)
+    data = _data_folder(facts, data)
+    recipe = run_folder.recipe_of(run) if facts["task"] == "table" else None
+    if recipe is None or not recipe.tables["task"].get("features"):
+        return _load(run, facts, data, client)
+    tables = {kind: table for kind, table in recipe.tables.items() if kind != "attack"}
+    tables["task"] = {key: value for key, value in tables["task"].items() if key != VALIDATION}
+    # The folder is still needed for its `site.toml`, which describes the columns of new rows, too.
+    with without_data():
+        final = _load(run, facts, data if data and data.is_dir() else None, client, replace(recipe, tables=tables))
+    return final._replace(task=replace(final.task, test=Data(final.task.train.x, final.task.train.y)))
+
+
+def _data_folder(facts: Mapping[str, Any], given: Path | None) -> Path | None:
+    return given or (Path(facts["data"]) if facts["data"] else None)
+
+
+def _load(
+    run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None = None
+) -> Final:
+    """Return the trained model of a run, built by its own recipe unless another is given."""
     if facts["status"] != "finished":
-        return _newest(run, facts, data, client)
+        return _newest(run, facts, data, client, recipe)
     run_folder.recorded_result(run)
     if facts["engine"] == "federation" and not (run / "parameters.safetensors").exists():
         raise RunError(
             f"`{run}` is of a server, and its clients alone have the model", "name the run's folder of a client"
         )
-    recipe, size = run_folder.recipe_of(run), int(facts["workers"])
+    recipe, size = recipe or run_folder.recipe_of(run), int(facts["workers"])
     training = recipe.training(size, data)
     if not isinstance(training, Training):
         raise RunError(
@@ -87,14 +120,14 @@ def load(run: Path, data: Path | None = None, client: int | None = None, *, need
     return Final(module.eval(), training.task, run, client)
 
 
-def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None) -> Final:
+def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None) -> Final:
     """Return the last model of a run that has not finished, if its server has stored one; see `load`."""
     found = None if client is not None else workloads.of_run(facts).newest(run)
     if found is None:
         raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {typed(run)}")
     steps, parameters = found
     warnings.warn(QuorateWarning(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
-    training = run_folder.recipe_of(run).training(int(facts["workers"]), data)
+    training = (recipe or run_folder.recipe_of(run)).training(int(facts["workers"]), data)
     assert isinstance(training, Training)
     training.gradient.adopt(parameters)
     return Final(training.gradient.objective.model.eval(), training.task, run, None)
@@ -163,7 +196,7 @@ def _question(x: Tensor, like: Tensor) -> None:
         text = f"{strange} of {len(x)} inputs hold a NaN or an infinity" if strange else ""
     else:
         most, usual = float(x.abs().max()), float(like.abs().max())
-        differ = like.is_floating_point() and most > 100 * usual
+        differ = like.is_floating_point() and most > 100 * usual > 0
         text = f"the inputs reach {most:g}, and those of the task {usual:.3g}: scale them alike" if differ else ""
     if text:
         warnings.warn(QuorateWarning(text), stacklevel=3)

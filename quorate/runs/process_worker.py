@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
@@ -19,6 +18,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from quorate.core import checkpoint
 from quorate.core.arithmetic import arithmetic_class
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.log import print_event
 from quorate.core.memory import return_large_tensors
 from quorate.core.settings import ProcessSettings
 from quorate.engines import PeerError
@@ -84,7 +84,7 @@ def work(
         if isinstance(training, Training) and recipe.tables["program"].get("load_balancing"):
             _limit_memory(training, rank, int(os.environ.get("LOCAL_WORLD_SIZE", size)))
         if rank == 0:
-            run_folder.tell_changed_data(where, training, lambda text: print(text, file=sys.stderr, flush=True))
+            run_folder.tell_changed_data(where, training, print_event)
         _run(OpenRun(where, recipe, size, lambda: training, progress), node_store, device)
     except BaseException:
         destroy_process_group(failed=True)
@@ -122,7 +122,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
     model = agreed_model(recipe.program, run.training, exchange, evaluating) if together else None
     record = run.recorder(ranks, size, trace, resumed, counters=EnergyCounters(), write=write, model=model)
     with run.recorded(record, ranks) as records:
-        on_lost = partial(print, file=sys.stderr, flush=True) if recipe.plan(size).fault_tolerant else None
+        on_lost = print_event if recipe.plan(size).fault_tolerant else None
         node = ProcessNode(
             recorder=records.recorder, trace=trace, store=store, device=device, timeout=timeout, on_lost=on_lost
         )
@@ -204,7 +204,7 @@ def _choose_codec(run: OpenRun, store: Store, device: str) -> None:
     run.facts = {codec_selection.KEY: choice.facts()}
     if rank == 0 and recorded is None:
         run_folder.update(where, run.facts)
-        codec_selection.tell(run.facts, lambda text: print(text, file=sys.stderr, flush=True))
+        codec_selection.tell(run.facts, print_event)
 
 
 @contextmanager

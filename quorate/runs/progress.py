@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from rich.console import Console
-
 from quorate.core import units
+from quorate.runs.console import TextConsole
 
-err_console = Console(stderr=True, highlight=False, soft_wrap=True)
+err_console = TextConsole(stderr=True)
 Write = Callable[[str], None]
 """Takes a line of a log."""
 _PAUSE = 60.0  # seconds between two lines
@@ -83,11 +82,11 @@ def progress_bar(
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     columns = (
-        TextColumn("{task.description}"),
+        TextColumn("{task.description}", markup=False),
         BarColumn(),
         MofNCompleteColumn(),
         TimeRemainingColumn(),
-        TextColumn("{task.fields[measures]}"),
+        TextColumn("{task.fields[measures]}", markup=False),
     )
     with Progress(*columns, console=err_console, transient=True) as bar:
         task = bar.add_task(label, total=steps, measures="")

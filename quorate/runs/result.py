@@ -70,7 +70,7 @@ class Run:
         """
         from quorate.runs import final_model
 
-        return final_model.load(self.folder).module
+        return final_model.load_for_inputs(self.folder).module
 
     @property
     def report(self) -> Path:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import csv
 import io
+import math
 import zipfile
+import zlib
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +17,18 @@ from safetensors import SafetensorError
 from safetensors.torch import load
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
-from quorate.core.files import require_replaceable, write_atomically
-from quorate.runs.report.table_file import as_text
+from quorate.core.files import require_replaceable, typed, write_atomically
+from quorate.runs.report.table_file import csv_text
 from quorate.tasks import Task
 from quorate.tasks.data.new_rows import NewRows, read_new_rows
+from quorate.tasks.readers import open_file
 
 TABLES = (".csv", ".xlsx")
 """Endings of files to which the predictions of a table's rows can be written."""
 _ARRAYS = (".npy", ".npz", ".safetensors")
+_UNREADABLE = (OSError, ValueError, TypeError, EOFError, MemoryError, SafetensorError, zipfile.BadZipFile, zlib.error)
 Table = dict[str, Sequence[Any]]
 
 
@@ -40,7 +45,7 @@ def read(path: Path) -> tuple[Tensor, Tensor | None]:
         held = _arrays(path)
     except FileNotFoundError as error:
         raise DataError(f"there is no file `{path}`") from error
-    except (OSError, ValueError, TypeError, EOFError, MemoryError, SafetensorError, zipfile.BadZipFile) as error:
+    except _UNREADABLE as error:
         raise DataError(f"`{path}` can't be read: {str(error)[:200]}") from error
     if "x" not in held:
         raise DataError(f"`{path}` holds no `x`", f"it holds {', '.join(sorted(held)[:8]) or 'nothing'}")
@@ -67,7 +72,7 @@ def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Ten
     Args:
         outputs: of the model, (n, ...) for some rows each.
     """
-    found: Table = {rows.key: rows.keys} if rows.keys else {}
+    found: Table = {}
     values = [each.reshape(-1).tolist() for each in predictions]
     if rows.classes is not None and not predictions[0].is_floating_point():
         values = [[rows.classes[value] for value in each] for each in values]
@@ -77,51 +82,85 @@ def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Ten
     if rows.logits and outputs:
         sure = torch.cat([each.softmax(dim=1).amax(dim=1) for each in outputs])
         found["probability"] = [round(each, 4) for each in sure.tolist()]
-    return found
+    key = f"{rows.key} (key)" if rows.key in found else rows.key
+    return {key: rows.keys, **found} if rows.keys else found
 
 
 def to_csv(table: Table) -> str:
     """Return a table as CSV; texts that a spreadsheet would take for formulas begin with an apostrophe."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(table)
-    for row in zip(*table.values(), strict=True):
-        writer.writerow([as_text(cell) if isinstance(cell, str) else cell for cell in row])
-    return text.getvalue()
+    return csv_text(chain([table], zip(*table.values(), strict=True)))
 
 
-def _to_workbook(table: Table) -> bytes:
-    """Return a table as a workbook, in which texts stay texts."""
+def require_room(path: Path, rows: int, columns: int = 1) -> None:
+    """Refuse a workbook for more predictions than a sheet holds, best before they are computed.
+
+    Raises:
+        DataError: with the limit, and the name of a file that has none.
+    """
+    if path.suffix == ".xlsx" and (rows >= limits.SHEET_ROWS or columns > limits.SHEET_COLUMNS):
+        found = f"{rows:,} rows" if rows >= limits.SHEET_ROWS else f"{columns:,} columns"
+        raise DataError(
+            f"`{path}` can't hold {found}: a sheet has {limits.SHEET_ROWS - 1:,} rows below its header, and"
+            f" {limits.SHEET_COLUMNS:,} columns",
+            f"--out {typed(path.with_suffix('.csv'))}",
+        )
+
+
+def _to_workbook(path: Path, table: Table) -> bytes:
+    """Return a table as a workbook, in which texts stay texts; so do `nan` and `inf`, which are no numbers there."""
     import xlsxwriter
 
+    require_room(path, max(map(len, table.values()), default=0), len(table))
     buffer = io.BytesIO()
-    options = {"strings_to_formulas": False, "strings_to_urls": False, "strings_to_numbers": False}
-    with xlsxwriter.Workbook(buffer, {"in_memory": True, **options}) as workbook:
+    with xlsxwriter.Workbook(buffer, {"in_memory": True}) as workbook:
         sheet = workbook.add_worksheet("predictions")
         for place, (name, column) in enumerate(table.items()):
-            sheet.write_column(0, place, [name, *column])
+            for row, cell in enumerate([name, *column]):
+                if len(str(cell)) > limits.SHEET_CHARACTERS:
+                    raise DataError(
+                        f"`{path}` can't hold the text of {len(cell):,} characters in row {row + 1} of `{name[:40]}`: a"
+                        f" cell has {limits.SHEET_CHARACTERS:,}",
+                        f"--out {typed(path.with_suffix('.csv'))}",
+                    )
+                _write_cell(sheet, row, place, cell)
     return buffer.getvalue()
 
 
+def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
+    if not isinstance(cell, str) and math.isfinite(cell):
+        sheet.write(row, column, cell)
+    elif (text := str(cell)).startswith("<r>") and text.endswith("</r>"):  # XlsxWriter would take it for its own XML
+        sheet.write_rich_string(row, column, text[0], text[1], text[2:])
+    elif text:
+        sheet.write_string(row, column, text)  # `write` makes a formula of `{=...}`, whatever the options say
+
+
 def _arrays(path: Path) -> dict[str, Tensor]:
-    if path.suffix == ".safetensors":
-        return load(path.read_bytes())
     if path.suffix not in _ARRAYS:
         raise DataError(f"`{path}` is not a file of inputs", "write inputs with numpy.save, as .npy")
-    with path.open("rb") as file:
+    size = path.stat().st_size
+    with open_file(path) as file:
+        limits.require_memory(f"`{path}`", size)
+        if path.suffix == ".safetensors":
+            return load(file.read())
         held = np.load(file, allow_pickle=False)
-        arrays = {"x": held} if isinstance(held, np.ndarray) else {name: held[name] for name in held.files}
-    return {name: torch.from_numpy(array) for name, array in arrays.items()}
+        if isinstance(held, np.ndarray):
+            return {"x": torch.from_numpy(held)}
+        entries = [each for each in held.zip.infolist() if each.filename.removesuffix(".npy") in ("x", "y")]
+        expanded = sum(each.file_size for each in entries)
+        limits.require_expansion(path, expanded, size)
+        limits.require_memory(f"`{path}`", expanded)
+        return {name: torch.from_numpy(held[name]) if name in ("x", "y") else torch.empty(0) for name in held.files}
 
 
 def write_table(path: Path, table: Table) -> None:
     """Write predictions as CSV or, to `.xlsx`, as a workbook.
 
     Raises:
-        DataError: if they can't be written.
+        DataError: if they can't be written, or a workbook can't hold them.
     """
     require_replaceable(path)
-    _write(path, _to_workbook(table) if path.suffix == ".xlsx" else to_csv(table).encode())
+    _write(path, _to_workbook(path, table) if path.suffix == ".xlsx" else to_csv(table).encode())
 
 
 def write(path: Path, output: Tensor | None, prediction: Tensor) -> None:

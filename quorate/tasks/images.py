@@ -6,9 +6,11 @@ missing or damaged are left out, counted and named.
 
 from __future__ import annotations
 
+import threading
 import warnings
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -19,6 +21,7 @@ from PIL import Image, ImageOps
 from torch import Tensor, nn
 from torch.nn import functional
 
+from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import measures
@@ -33,7 +36,8 @@ from quorate.tasks.readers import LIMIT
 SUFFIXES = (".jpg", ".jpeg", ".png", ".gif", ".bmp", ".webp", ".tif", ".tiff")
 MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 """Of the channels of ImageNet, by which most pretrained models expect their inputs to be scaled."""
-_MOST_PIXELS = 1 << 28  # of one image; a larger one may be a decompression bomb
+_LARGE = 1 << 24  # pixels, above which images are decoded one at a time
+_ONE_AT_A_TIME = threading.Lock()
 _SHOWN = 3  # damaged files in a note
 Colours = Literal["colour", "grey"]
 
@@ -107,6 +111,8 @@ def _read(
     channels = 3 if colours == "colour" else 1
     if len(y) * channels * size * size * 4 > LIMIT:
         raise DataError(f"{len(y)} images of {size} x {size} pixels take more than {LIMIT} bytes", "a smaller `size`")
+    what = f"{len(y)} images of {size} x {size} pixels"
+    limits.require_memory(what, len(y) * channels * size * size * 4, "a smaller `size`")
     x, lost, kept = torch.empty(len(y), channels, size, size), dict[str, list[str]](), list[int]()
     paths = [files.paths[place] for place in places.tolist()]
     gate = get_gate()
@@ -138,16 +144,27 @@ def _left_out(reason: str, names: Sequence[str]) -> str:
 
 
 def read_image(path: Path, size: int, colours: Colours) -> Tensor | str:
-    """Return an image (channels, size, size), or why it can't be read."""
+    """Return an image (channels, size, size), or why it can't be read.
+
+    Raises:
+        DataError: if it is within the limit of pixels, but can't be decoded in this machine's memory.
+    """
     mode = "RGB" if colours == "colour" else "L"
     try:
-        with warnings.catch_warnings(), Image.open(path) as image:
-            warnings.simplefilter("ignore")
-            if image.width * image.height > _MOST_PIXELS:
+        if path.exists() and not path.is_file():  # opening a pipe would block
+            return "damaged"
+        with warnings.catch_warnings(action="ignore"), Image.open(path) as image:
+            if image.width * image.height > limits.IMAGE_PIXELS:
                 return "too large"
+            if image.format == "EPS":  # a program, which Pillow would have Ghostscript run
+                return "damaged"
             image.draft(mode, (2 * size, 2 * size))  # JPEG files are decoded in a smaller size
-            upright = _opaque(ImageOps.exif_transpose(image)).convert(mode)
-            pixels = np.asarray(ImageOps.fit(upright, (size, size), Image.Resampling.BILINEAR))
+            with _ONE_AT_A_TIME if image.width * image.height > _LARGE else nullcontext():
+                pixels = _decode(image, mode, size)
+    except Image.DecompressionBombError:
+        return "too large"
+    except MemoryError as error:  # leaving it out would make the data depend on the machine
+        raise DataError(f"`{path}` is too large for this machine's memory", "save it with fewer pixels") from error
     except DataRefused:
         raise
     except FileNotFoundError:
@@ -157,6 +174,14 @@ def read_image(path: Path, size: int, colours: Colours) -> Tensor | str:
     x = torch.from_numpy(pixels.reshape(size, size, -1).copy()).permute(2, 0, 1).float() / 255
     mean, deviation = (torch.tensor(each)[: len(x), None, None] for each in (MEAN, DEVIATION))
     return (x - mean) / deviation
+
+
+def _decode(image: Image.Image, mode: str, size: int) -> np.ndarray:
+    """Return the pixels (size, size) or (size, size, 3) of an image's first frame."""
+    ImageOps.exif_transpose(image, in_place=True)
+    opaque = _opaque(image)
+    converted = opaque if opaque.mode == mode else opaque.convert(mode)
+    return np.asarray(ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR))
 
 
 def _opaque(image: Image.Image) -> Image.Image:

@@ -25,7 +25,7 @@ from quorate.tasks.columns import ByName, measures
 from quorate.tasks.columns.encoding import HOLDS, Feature, input_of, inputs, target_of, targets
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import Rows, read_rows
-from quorate.tasks.data.absent import absent
+from quorate.tasks.data.absent import absent, require_wanted
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.new_rows import NewRows, own_keys
 from quorate.tasks.models import own_model
@@ -83,8 +83,9 @@ def table(
     """
     chosen, notes = tuple(map(Feature.model_validate, features)), list[str]()
     try:
+        require_wanted()
         rows = read_rows(data, file, sheet, encoding, site)
-    except MissingFile as error:  # of a server, which knows the features from its clients
+    except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not chosen:
             raise
         train, held_out = absent(_width(chosen), torch.int64 if chosen[-1].categories else torch.float32, error)

@@ -26,6 +26,7 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training.distance_correlation import DistanceCorrelationLoss
+from quorate.training.model_size import SMALLER, limit_parameters
 
 _TRIAL = 32  # samples of the pass that finds changing buffers
 
@@ -429,11 +430,13 @@ def made(model: Callable[[], Any]) -> nn.Module:
         TaskError: if there is none.
     """
     try:
-        found = model()
+        with limit_parameters():
+            found = model()
     except QuorateError:
         raise
     except Exception as error:
-        raise TaskError(f"the model can't be made: {describe_exception(error)}") from error
+        hint = SMALLER if "allocate memory" in str(error) else None
+        raise TaskError(f"the model can't be made: {describe_exception(error)}", hint) from error
     if not isinstance(found, nn.Module):
         raise TaskError(f"the task's model must be a torch.nn.Module, got {type(found).__name__}")
     if any(hasattr(each, "peft_config") for each in found.modules()):

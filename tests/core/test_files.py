@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.core import files
-from quorate.core.errors import RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.files import (
     WriteError,
     parsed_toml,
@@ -116,3 +116,43 @@ def test_a_folder_that_others_share_keeps_its_permissions(tmp_path):
         0o600,
         0o644,
     ]
+
+
+def test_files_of_settings_are_read_up_to_their_limit(tmp_path, monkeypatch):
+    with (tmp_path / "huge.toml").open("wb") as file:
+        file.truncate(6 * 10**9)
+    for path in (tmp_path / "huge.toml", Path("/dev/zero")):
+        with pytest.raises(DataError, match="has more than 8,388,608 bytes"):
+            files.read_text(path)
+    monkeypatch.setattr(files, "_PIPE_MILLISECONDS", 0)
+    os.mkfifo(tmp_path / "pipe.toml")
+    with pytest.raises(DataError, match="a pipe to which nothing is written"):
+        files.read_text(tmp_path / "pipe.toml")
+    reading, writing = os.pipe()
+    os.write(writing, b"a = 1")
+    os.close(writing)
+    assert files.read_text(Path(f"/dev/fd/{reading}")) == "a = 1"
+    os.close(reading)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ("a = {" + "b." * 200 + "c = 1}", "more than 100 parts"),
+        ('"=".' * 200 + "c = 1", "more than 100 parts"),
+        ("a = " + "[" * 150 + "]" * 150, "nested too deeply"),
+        ("a = " + "9" * 5000, "too many digits"),
+        ("a = [0x" + "f" * 5000 + "]", "too many digits"),
+        (f"[{'a.' * 99}a]\n" * 5001, "more than 500,000 keys"),
+    ],
+    ids=["inline", "quoted", "lists", "decimal", "hexadecimal", "keys"],
+)
+def test_toml_beyond_its_limits_is_refused(text, says):
+    with pytest.raises(tomllib.TOMLDecodeError, match=says):
+        files.parsed_toml(text)
+
+
+def test_dots_in_comments_strings_and_numbers_are_no_keys():
+    dots = "a." * 200
+    text = f"# {dots}\na = '''\n{dots}'''\nb = \"\\\"{dots}\"\nc = [\n{'1.5, ' * 200}]"
+    assert files.parsed_toml(text) == {"a": dots, "b": f'"{dots}', "c": [1.5] * 200}

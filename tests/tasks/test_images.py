@@ -1,4 +1,5 @@
 import json
+import os
 import tomllib
 from pathlib import Path
 
@@ -91,3 +92,10 @@ def test_a_wrong_folder_is_refused_with_the_reason(folder):
     assert error.value.hint == "did you mean `all`?"
     with pytest.raises(DataError, match="no folders with files such as"):
         images(data=folder, recipe_folder=folder, folder="all/red")
+
+
+def test_an_image_is_judged_by_its_header_and_a_pipe_is_not_opened(tmp_path):
+    (tmp_path / "huge.png").write_bytes(b"P6 20000 20000 255 ")
+    os.mkfifo(tmp_path / "pipe.png")
+    assert read_image(tmp_path / "huge.png", 8, "colour") == "too large"
+    assert read_image(tmp_path / "pipe.png", 8, "colour") == "damaged"

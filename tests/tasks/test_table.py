@@ -1,3 +1,5 @@
+import shutil
+
 import pytest
 import torch
 from torch import nn
@@ -5,6 +7,8 @@ from torch import nn
 import quorate
 from quorate.core.errors import DataError
 from quorate.runs import final_model
+from quorate.serving.endpoint import roles
+from quorate.serving.tiers.batching import BatchSettings
 from quorate.tasks.columns.files import read
 from quorate.tasks.table import table
 from tests.commands import call
@@ -103,3 +107,44 @@ def test_new_rows_are_read_as_what_the_model_takes(folder):
     assert found.x[:, 0].diff().min() > 0
     assert found.x[:, 1:].unique(dim=0).tolist() == [[0, 1, 0]]  # ward b
     assert (found.key, found.keys[0], found.y) == ("id", "100000000000000001", None)
+
+
+@pytest.mark.integration
+def test_a_model_is_used_alike_whatever_becomes_of_its_table(folder, monkeypatch, capsys):
+    monkeypatch.delenv("QUORATE_DATA", raising=False)
+    (folder / "data" / "ward").mkdir(parents=True)
+    path = (folder / "site0.csv").rename(folder / "data" / "ward" / "t.csv")
+    recipe = {
+        "workers": 2,
+        "task": {"name": "table", "file": "ward/t.csv", "target": "sick", "validation": 0.2},
+        "program": {"name": "synchronous_sgd", "steps": 20, "batch": 16},
+        "optimizer": {"name": "adam", "lr": 0.02},
+        "diagnosis": {"trials": 0},
+    }
+    path.with_name("site.toml").write_text('[columns.years]\nfrom = "age"\n')
+    run = quorate.run(recipe, data=folder / "data", out=folder / "run").folder
+    (folder / "new.csv").write_text("ward,age,key\nb,20.5,k\x1b[2J\na,77,k2\n")
+    with_table = final_model.load(run)
+    x = with_table.task.read_rows(folder / "new.csv").x
+    expected = final_model.outputs(with_table, x)
+    path.write_text("other,columns\n1,2,3,4\n")
+    final = final_model.load_for_inputs(run)
+    assert torch.equal(final_model.outputs(final, final.task.read_rows(folder / "new.csv").x), expected)
+    capsys.readouterr()
+    path.unlink()
+    assert call(monkeypatch, "predict", run, folder / "new.csv") == 0
+    out, err = capsys.readouterr()
+    assert [line.split(",")[0] for line in out.splitlines()] == ["key", r"k\x1b[2J", "k2"]
+    assert "--out FILE.csv keeps them" in err
+    shutil.rmtree(folder / "data")
+    assert call(monkeypatch, "export", run, "--format", "torch-export") == 0
+    assert torch.equal(torch.export.load(run / "model.pt2").module()(x), expected)
+    with roles.whole(run, None, None, BatchSettings()) as running:
+        assert torch.equal(running.service.predict(x).output, expected)
+
+
+def test_a_name_of_a_column_is_no_pattern(tmp_path):
+    rows = "".join(f"{row / 4},{'xy'[row % 2]},{row % 3}\n" for row in range(30))
+    (tmp_path / "t.csv").write_text(f"^a.*$,*,k\n{rows}")
+    task = table(file="t.csv", target="k", data=tmp_path, recipe_folder=tmp_path)
+    assert [each["name"] for each in task.settled["features"]] == ["^a.*$", "*", "k"]

@@ -43,7 +43,7 @@ from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import is_robust
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, plan_of
-from quorate.runs.recipe import builders
+from quorate.runs.recipe import builders, sizes
 from quorate.runs.recipe.schema import (
     DEFAULTS,
     OF_LISTS,
@@ -126,7 +126,10 @@ class Recipe:
         Args:
             divided: for a run: if its program divides the model among workers, don't build the whole one.
         """
-        task, plan = self._load(data), self.plan(size)
+        plan = self.plan(size)
+        if not (plan.divided and divided):
+            sizes.require_transformer(self.tables["task"])
+        task = self._load(data)
         kind = task.workload or ("replicated" if plan.divided and not divided else plan.workload)
         prepared: PreparedTask = registry.named("quorate.runs.workloads", kind)().load(self, task, size, device)
         return prepared
@@ -263,6 +266,7 @@ class Recipe:
             RecipeError: if it can't run on so many.
         """
         if size not in self._plans:
+            sizes.require_workers(size)
             plan = plan_of(self.program, size, exchange=self.exchange)
             if plan.by_columns:
                 builders.require_parties(self.tables["task"], self.folder, size)
@@ -391,6 +395,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     workers = registry.typed("`workers`", int, whole.get("workers", 8))
     if workers < 1:
         raise RecipeError(f"a run needs at least one worker, got workers = {workers}", "workers = 8")
+    sizes.require_workers(workers)
+    sizes.require_sizes(whole)
     if "program" not in whole:
         raise RecipeError(f"recipe `{name}` has no [program]", suggestion("", registry.names("program")))
     tables: dict[str, Any] = {}

@@ -9,6 +9,7 @@ from typing import Any
 import tomli_w
 
 from quorate.core.cluster import Cluster, bytes_per_second, seconds
+from quorate.core.terminal import escape_controls
 from quorate.exchange.codec_candidates import DENSE, codec_of
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -78,7 +79,7 @@ def with_program(tables: Tables, program: Mapping[str, Any], **more: Any) -> Tab
 
 def written(tables: Tables, comment: str) -> str:
     """Return tables as a recipe, with a comment in its first lines."""
-    lines = "".join(f"# {line}\n" for line in comment.splitlines())
+    lines = "".join(f"# {escape_controls(line)}\n" for line in comment.splitlines())
     return f"{lines}\n{tomli_w.dumps(tables)}"
 
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from rich import box
-from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
@@ -155,7 +154,8 @@ def comparison(folders: Sequence[Path], target: Target | None = None) -> Table:
     heads, rows = results(records, target)
     kept = [i for i, title in enumerate(heads) if title not in dropped]
     table = drawn([heads[i] for i in kept], [[row[i] for i in kept] for row in rows])
-    table.caption = "\n".join(_notes(records, heads, rows, target)) or None
+    notes = "\n".join(_notes(records, heads, rows, target))
+    table.caption = Text(notes, style="table.caption") if notes else None
     return table
 
 
@@ -175,7 +175,7 @@ def _notes(
     objectives = [record.facts.get("objective") for record in records]
     if {"samples", "workers"} <= {*objectives}:
         alike = [name for name, objective in zip(names(records), objectives, strict=True) if objective == "workers"]
-        yield f"{escape(', '.join(alike))}: all workers count alike; elsewhere by their numbers of samples"
+        yield f"{', '.join(alike)}: all workers count alike; elsewhere by their numbers of samples"
 
 
 def drawn(heads: Sequence[str], rows: Sequence[Sequence[Cell]], style: str = "bold green") -> Table:

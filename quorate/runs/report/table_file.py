@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from quorate.core import units
 from quorate.core.errors import RecipeError
+from quorate.core.terminal import escape_line
 from quorate.runs.report.page import written
 from quorate.runs.report.run_record import RunRecord, load, names
 from quorate.runs.report.table import Cell, columns, results
@@ -19,7 +21,8 @@ _LATEX = {each: f"\\{each}" for each in "&%$#_{}"} | {
     "\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "<": r"\textless{}",
     ">": r"\textgreater{}", "µ": r"\textmu{}", units.NOTHING: "--", "±": r"$\pm$",
 }  # fmt: skip
-_MARKDOWN = {"|": r"\|", "\\": r"\\", "*": r"\*", "_": r"\_", "<": "&lt;"}
+_MARKDOWN = {"|": r"\|", "\\": r"\\", "*": r"\*", "_": r"\_", "<": "&lt;", "[": r"\[", "`": r"\`"}
+_FORMULA = re.compile(r"[\t\r\n]|[\s\0]*+[-=+@\uff0b\uff0d\uff1d\uff20]")  # also in full width, and after blanks
 
 
 def require_format(path: Path) -> None:
@@ -44,20 +47,31 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
 
 def as_text(cell: str) -> str:
     """Return a cell for CSV that a spreadsheet does not take for a formula, which can do anything."""
-    return f"'{cell}" if cell.startswith(("=", "+", "-", "@", "\t", "\r")) else cell
+    return f"'{cell}" if _FORMULA.match(cell) else cell
+
+
+def csv_text(rows: Iterable[Iterable[object]]) -> str:
+    """Return rows as CSV in which no text, not even in the header, is a formula or ends its row; see `as_text`."""
+    line, lines = io.StringIO(), list[str]()
+    writer = csv.writer(line, lineterminator="\r\n")  # only characters of the terminator are quoted
+    for row in rows:
+        line.seek(0)
+        line.truncate()
+        writer.writerow([as_text(cell) if isinstance(cell, str) else cell for cell in row])
+        lines.append(line.getvalue().removesuffix("\r\n") + "\n")
+    return "".join(lines)
 
 
 def _csv(records: Sequence[RunRecord], target: Target | None) -> str:
     """Return full numbers, in seconds and bytes."""
-    shown, text = columns(target, all(record.federated for record in records)), io.StringIO()
+    shown = columns(target, all(record.federated for record in records))
     signs: dict[Callable[[float | None], str], str] = {units.seconds: " (s)", units.size: " (B)"}
-    table = csv.writer(text, lineterminator="\n")
     ranges = [replace(column, title=f"{column.title}, at least", get=column.least) for column in shown if column.least]
     shown = (*shown, *ranges)
-    table.writerow(["run", *(column.title + signs.get(column.write, "") for column in shown)])
+    rows: list[list[object]] = [["run", *(column.title + signs.get(column.write, "") for column in shown)]]
     for name, record in zip(names(records), records, strict=True):
-        table.writerow([as_text(name), *(column.get(record) for column in shown)])
-    return text.getvalue()
+        rows.append([name, *(column.get(record) for column in shown)])
+    return csv_text(rows)
 
 
 def latex(heads: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
@@ -88,7 +102,7 @@ def _without_hash(records: Sequence[RunRecord], target: Target | None) -> tuple[
 
 
 def _escaped(text: str, signs: dict[str, str]) -> str:
-    return "".join(signs.get(character, character) for character in text)
+    return "".join(signs.get(character, character) for character in escape_line(text))
 
 
 def _marked(cell: Cell, signs: dict[str, str], mark: str) -> str:

@@ -105,7 +105,7 @@ def _digest(final: Final) -> str:
 @contextmanager
 def whole(run: Path, data: Path | None, client: int | None, settings: BatchSettings) -> Iterator[Running]:
     """Serve the whole model; see `final_model.load` for the arguments and errors."""
-    final = final_model.load(run, data, client)
+    final = final_model.load_for_inputs(run, data, client)
 
     def compute(x: Tensor) -> Answer:
         with torch.no_grad():
@@ -156,7 +156,7 @@ def device(
     Raises:
         QuorateError: if the model can't be loaded or cut, or the next tier refuses this one.
     """
-    final = final_model.load(run, data)
+    final = final_model.load_for_inputs(run, data)
     with _tier("device", final, following, log) as tier:
         service = Service(final, lambda x: tier.compute(x, 0, len(x)), settings._replace(workers=_UNDER_WAY))
         try:
@@ -192,7 +192,7 @@ def tier_for_others(
 
     own = ServerIdentity.load(identity)
     host, given_port = parse_address(listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)
-    final, latencies = final_model.load(run, data), Latencies()
+    final, latencies = final_model.load_for_inputs(run, data), Latencies()
     with _tier(role, final, following, log) as tier:
         settings = settings._replace(workers=1 if tier.following is None else _UNDER_WAY)
         port = TierPort(tier, _digest(final), _seed(final), own, latencies, settings)

@@ -8,10 +8,10 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rich.console import Console
 from rich.table import Table
 
 from quorate.core import units
+from quorate.runs.console import TextConsole
 from quorate.runs.report import table_file
 from quorate.runs.report.page import written
 from quorate.runs.report.table import Cell, drawn
@@ -108,7 +108,7 @@ def table(found: Experiment) -> Table:
 
 def text(found: Experiment) -> str:
     """Return headline and table as plain text."""
-    console = Console(file=io.StringIO(), width=120, soft_wrap=True)
+    console = TextConsole(file=io.StringIO(), width=120)
     console.print(headline(found), table(found), sep="\n", markup=False)
     return console.file.getvalue()  # type: ignore[attr-defined, no-any-return]
 
@@ -162,7 +162,8 @@ def write(found: Experiment, to: Path) -> Path:
         import polars
 
         text = polars.selectors.string()
-        return written(frame(found).with_columns(text.map_elements(table_file.as_text, polars.String)).write_csv(), to)
+        safe = frame(found).with_columns(text.map_elements(table_file.as_text, polars.String))
+        return written(safe.rename(table_file.as_text).write_csv(), to)
     heads, rows = cells(found, deviations=True)
     return written((table_file.latex if to.suffix == ".tex" else table_file.markdown)(heads, rows), to)
 

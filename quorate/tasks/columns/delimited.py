@@ -16,14 +16,16 @@ from pathlib import Path
 import polars as pl
 from clevercsv.detect import Detector
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
+from quorate.tasks.readers.expansion import require_gzip_expansion
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
 from quorate.tasks.readers.tables import SEPARATORS as SEPARATORS
 
-_START = 1 << 20  # characters in which header and separator are found
+_START = limits.HEADER_CHARACTERS  # characters in which header and separator are found
 _BLOCK = 1 << 20  # bytes
 _LETTERS = re.compile(r"\w*[^\W\x00-\x7f]\w*")
 
@@ -36,11 +38,15 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         names: of all columns, if there may be no header.
 
     Raises:
-        DataError: if it can't be read, is no table, or has a row with more cells than its header.
+        DataError: if it can't be read, is no table, is beyond the limits, or has a row with more cells than its header.
     """
+    lines = count_lines(path)
     found, notes = _encoding(path, encoding)
     try:
         start = _text(path, found, _START)
+        if len(start) == _START and "\n" not in start:
+            raise _long_header(path)
+        limits.require_columns(path, _count_columns(start))
         named = re.match(r'"?sep=([^"\n])', start)
         separator = named[1] if named else _separator(start)
         numbered = list(islice(_rows(path, start, separator), int(bool(named)), SAMPLE))
@@ -48,6 +54,11 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         header = find_header(first, names)
         if not header.names:
             raise DataError(f"`{path}` holds no table", DAMAGED)
+        if len(start) == _START and header.first >= len(numbered) < SAMPLE - 1:
+            raise _long_header(path)
+        # Cells with line breaks make rows of several lines.
+        rows_per_line = len(numbered) / numbered[-1][0] if numbered else 1
+        limits.require_table(path, int(lines * rows_per_line), len(header.names))
         begin = header.first + int(bool(named))
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
         frame = _cells(path, found, separator, len(header.names), skipped)
@@ -67,6 +78,44 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
 
     columns = ByName({name: Cells(frame[str(number)]) for number, name in enumerate(header.names)})
     return Table(path, columns, place, "." if separator == "," else "", notes)
+
+
+def _long_header(path: Path) -> DataError:
+    return DataError(
+        f"`{path}` has no header that ends within its first {_START:,} characters",
+        "save the table with fewer columns or shorter names, or as Parquet",
+    )
+
+
+def _count_columns(start: str) -> int:
+    """Return the largest number of cells among the first lines, by any separator, if none has quotation marks."""
+    lines = [line for line in start.split("\n", SAMPLE)[:SAMPLE] if '"' not in line]
+    return 1 + max((line.count(each) for line in lines for each in SEPARATORS), default=0)
+
+
+def count_lines(path: Path) -> int:
+    """Return the number of lines of a table's file, and check its sizes on the way.
+
+    Raises:
+        DataError: if the file is of another format, or beyond the limits.
+    """
+    require_gzip_expansion(path)
+    size = lines = unended = 0
+    with open_content(path) as file:
+        while block := file.read(_BLOCK):
+            if not size:
+                refuse_other_formats(path, block[:64])
+            size, lines = size + len(block), lines + (block.count(b"\n") or block.count(b"\r"))
+            end = max(block.rfind(b"\n"), block.rfind(b"\r"))
+            unended = unended + len(block) if end < 0 else len(block) - end - 1
+            if end < 0 and b'"' not in block:  # a part of one row, which may lie below those that show the header
+                limits.require_columns(path, max(block.count(each.encode()) for each in SEPARATORS))
+            if max(size, path.stat().st_size) > LIMIT:
+                raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
+            if unended > limits.LINE_BYTES:
+                raise DataError(f"`{path}`: line {lines + 1} has more than {limits.LINE_BYTES:,} bytes", DAMAGED)
+    limits.require_memory(f"`{path}`", size)
+    return lines
 
 
 def _text(path: Path, encoding: str, most: int = -1) -> str:
@@ -90,15 +139,10 @@ def _rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str
 
 
 def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
-    """Return the encoding of a file, and a note if it was guessed.
-
-    Raises:
-        DataError: if the file is of another format, or too long.
-    """
+    """Return the encoding of a file, and a note if it was guessed."""
     with open_content(path) as file:
         start = file.read(_BLOCK)
-        refuse_other_formats(path, start[:64])
-        found, size = given or encoding_of(start[:4]), len(start)
+        found = given or encoding_of(start[:4])
         decoder = codecs.getincrementaldecoder("utf-8")()
         with_letters = b""
         try:
@@ -108,9 +152,6 @@ def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
                     if found == "utf-8-sig":
                         decoder.decode(start)
                 start = file.read(_BLOCK)
-                size += len(start)
-                if size > LIMIT:
-                    raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
             decoder.decode(b"", final=True)
         except UnicodeDecodeError:
             words = list(dict.fromkeys(_LETTERS.findall(with_letters.decode("cp1252", "replace"))))[:3]

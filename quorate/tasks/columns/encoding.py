@@ -17,6 +17,7 @@ import torch
 from pydantic import BaseModel, ConfigDict
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
@@ -115,8 +116,11 @@ def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | 
         column = _fitting(columns, feature)
         values.append((_places(column, feature) if feature.kind == "category" else column.values).to_numpy())
     widths = [each.width for each in features]
+    what = f"{len(places):,} rows of {sum(widths):,} inputs"
+    limits.require_memory(what, 4 * len(places) * sum(widths), "leave out columns with many categories")
     x = torch.empty(len(places), sum(widths))
-    columnwise = torch.empty(sum(widths), _BLOCK)  # to write a column into x takes several times as long
+    # To write a column into x takes several times as long.
+    columnwise = torch.empty(sum(widths), min(_BLOCK, len(places)))
     for block, some in zip(x.split(_BLOCK), np.split(places, range(_BLOCK, len(places), _BLOCK)), strict=True):
         found = columnwise[:, : len(some)]
         for part, feature, each in zip(found.split(widths), features, values, strict=True):

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 import polars as pl
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Cells, Table
 from quorate.tasks.columns.delimited import read_delimited
 from quorate.tasks.columns.layout import Locate, find_header, is_total
+from quorate.tasks.columns.parquet_footer import read_sizes
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file
@@ -35,7 +39,7 @@ def read(
         is_code: whether each character of a column counts, as in keys: then only empty cells are missing values.
 
     Raises:
-        DataError: if it can't be read, or has no rows.
+        DataError: if it can't be read, is beyond the limits, or has no rows.
     """
     return keep_table_rows(read_cells(path, encoding, sheet, header, is_code), is_code)
 
@@ -76,25 +80,53 @@ def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
 def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
     try:
         with open_file(path) as file:
-            frame = pl.read_parquet(file)
-    except pl.exceptions.PolarsError as error:
+            found = _read_columns(path, file)
+    except (pl.exceptions.PolarsError, pl.exceptions.PanicException) as error:
         raise DataError(f"`{path}` is not a valid Parquet file: {str(error)[:200]}", DAMAGED) from error
     columns = {
-        each.name: Cells(each.cast(pl.String)) if each.dtype.is_integer() and is_code(each.name) else _typed(each)
-        for each in frame
+        name: Cells(each.cast(pl.String)) if each.dtype.is_integer() and is_code(name) else _typed(each)
+        for name, each in found.items()
     }
     return Table(path, ByName(columns), lambda row: row + 1, ".")
 
 
+def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
+    """Read a Parquet file that is within the limits. Nested and binary columns hold no inputs, and come back empty."""
+    size, declared = file.seek(0, os.SEEK_END), read_sizes(path, file)
+    limits.require_expansion(path, declared.decompressed, size)
+    schema = pl.read_parquet_schema(file)
+    limits.require_table(path, declared.rows, len(schema))
+    limits.require_expansion(path, declared.rows * len(schema), size)  # a byte for each cell
+    plain = [place for place, dtype in enumerate(schema.values()) if not dtype.is_nested() and dtype != pl.Binary]
+    if not plain:
+        raise DataError(f"`{path}` has no column of numbers, dates or texts", "save the table with such columns")
+    file.seek(0)
+    frame = pl.read_parquet(file) if len(plain) == len(schema) else pl.read_parquet(file, columns=plain)
+    found = {each.name: each.alias("") for each in frame}  # polars would take a name like `^a$` for a pattern
+    limits.require_table(path, len(frame), len(schema), sum(map(_count_text_bytes, found.values())))
+    empty = pl.Series(dtype=pl.Binary).clear(len(frame))
+    return {name: found.get(name, empty) for name in schema}
+
+
+def _count_text_bytes(column: pl.Series) -> int:
+    """Return the bytes of a column's texts once each cell has its own copy; so far, equal ones share their memory."""
+    if column.dtype == pl.String:
+        return int(column.str.len_bytes().cast(pl.Int64).sum())
+    if not isinstance(column.dtype, pl.Categorical | pl.Enum):
+        return 0
+    texts, counts = column.value_counts()
+    return int((texts.cast(pl.String).str.len_bytes().cast(pl.Int64) * counts).sum())
+
+
 def _typed(column: pl.Series) -> Cells:
     """Return a column of a Parquet file, whose type is known."""
-    empty = pl.Series([None] * len(column), dtype=pl.String)
+    empty = pl.Series(dtype=pl.String).clear(len(column))
     if column.dtype.is_numeric():
         return Cells(empty, column.cast(pl.Float64).fill_nan(None))
     if column.dtype.is_temporal():
         days = column.cast(pl.Datetime("us")).cast(pl.Int64) / 86_400_000_000
         return Cells(empty, None, days)
-    if column.dtype.is_nested() or column.dtype == pl.Binary:
+    if column.dtype == pl.Binary:
         return Cells(empty)
     return Cells(column.cast(pl.String))
 

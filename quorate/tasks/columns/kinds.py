@@ -132,7 +132,8 @@ class _Reader:
         return self._texts(cells.text if cells.numbers is None and cells.dates is None else cells.written())
 
     def _column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
-        return Column(self.name, kind, values.alias(self.name), self.settings.unit or unit, note)
+        # Not under the column's name: polars would take one like `^a$` for a pattern.
+        return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note)
 
     def _renamed(self, text: pl.Series) -> pl.Series:
         """Return the shared names of this file's spellings.

@@ -98,9 +98,10 @@ def _one_line(row: Sequence[str]) -> list[str]:
 
 def _different(given: Sequence[str]) -> list[str]:
     """Return the names in a header, made different."""
-    names = list[str]()
+    names, seen = list[str](), Counter[str]()
     for place, name in enumerate(given):
-        copies = given[:place].count(name)
+        copies = seen[name]
+        seen[name] += 1
         names.append(f"column {place + 1}" if not name else f"{name} {copies + 1}" if copies else name)
     return names
 

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-import datetime
+import io
+import json
+import signal
+import subprocess
+import sys
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import polars as pl
-from python_calamine import CalamineError, CalamineWorkbook, PasswordError, load_workbook
 
+from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+_SCRIPT = Path(__file__).with_name("workbook_process.py")
+_SMALLER = "delete cells that lie far outside the table, or save the table as CSV"
 
 
 def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate: Locate = find_header) -> Table:
@@ -28,64 +34,85 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
         locate: finds the header.
 
     Raises:
-        DataError: if the file can't be read, is protected by a password, or holds no such sheet or no table.
+        DataError: if the file can't be read, is protected by a password, is beyond the limits, or holds no such sheet
+            or no table.
     """
-    _require_size(path)
-    try:
-        with open_file(path) as file, load_workbook(file) as workbook:
-            name, notes = _chosen(path, workbook, sheet)
-            rows = workbook.get_sheet_by_name(name).to_python(skip_empty_area=False)
-    except PasswordError as error:
-        raise DataError(f"`{path}` is protected by a password", "save a copy without one") from error
-    except CalamineError as error:
-        raise DataError(f"`{path}` is not a valid workbook: {error}", DAMAGED) from error
-    header = locate([[_written(cell) for cell in row] for row in rows[:SAMPLE]], names)
+    facts, rows = _read_sheet(path, sheet)
+    name, others = facts["sheet"], ", ".join(f"`{each}`" for each in facts["others"])
+    notes = [f"read the sheet `{name}`, not {others}"] if others else []
+    empty = [""] * facts["width"]
+    top = range(min(SAMPLE, facts["height"]))
+    first = [[_written(cell) for cell in rows[number]] if number in rows else empty for number in top]
+    header = locate(first, names)
+    if not header.names:  # a short table, and a cell far below it
+        header = locate(first[: max((number + 1 for number in top if number in rows), default=0)], names)
     if not header.names:
         raise DataError(f"`{path}` holds no table in its sheet `{name}`", "name another one")
+    if len(header.names) > len(empty):
+        raise DataError(f"`{path}` has {len(empty)} columns in its sheet `{name}`, not {len(header.names)}", DAMAGED)
     if header.row < 0 and not names:
         notes.append("the table has no header: its columns are called `column 1` and so on")
-    elif header.row > 0 and any(any(map(_written, row)) for row in rows[: header.row]):
+    elif header.row > 0 and any(map(any, first[: header.row])):
         notes.append(f"left out the {header.row} rows above the header")
-    body = rows[header.first :]
-    columns = ByName({each: _cells([row[place] for row in body]) for place, each in enumerate(header.names)})
-    return Table(path, columns, lambda row: header.first + row + 1, ".", notes)
+    numbers = [number for number in rows if number >= header.first]
+    body, columns = [rows[number] for number in numbers], ByName[Cells]()
+    for place, each in enumerate(header.names):
+        column = [row[place] for row in body]
+        if column.count("") < len(column) or not each.startswith("column "):
+            columns[each] = _cells(column)
+    return Table(path, columns, lambda row: numbers[row] + 1, ".", notes)
 
 
-def _require_size(path: Path) -> None:
-    """Refuse a workbook that decompresses to more than the limit.
+def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[Any]]]:
+    """Return the name and size of a sheet, and its rows that are not empty by number; see `workbook_process`."""
+    content = _read_content(path)
+    memory = min(limits.machine_memory(), limits.WORKBOOK_BYTES + limits.WORKBOOK_RATIO * len(content))
+    seconds = limits.WORKBOOK_SECONDS + limits.WORKBOOK_SECONDS_PER_MB * len(content) // 10**6
+    arguments = json.dumps({"sheet": sheet, "memory": memory, "seconds": seconds}).encode()
+    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: the modules beside the script hide no others
+    done = subprocess.run(command, input=arguments + b"\n" + content, capture_output=True, check=False)
+    if done.returncode == -signal.SIGXCPU:
+        raise DataError(f"`{path}` takes more than {seconds} seconds to read, too long for its size", _SMALLER)
+    if done.returncode:
+        said = done.stderr.decode(errors="replace").strip()
+        if done.returncode < 0 or any(word in said for word in ("MemoryError", "capacity overflow")):
+            raise DataError(f"`{path}` takes more than {units.size(memory)} of memory to read", _SMALLER)
+        raise DataError(f"`{path}` can't be read: {said.rpartition(chr(10))[2][:200]}", DAMAGED)
+    lines = map(json.loads, io.BytesIO(done.stdout))
+    facts = next(lines)
+    match facts.get("problem"):
+        case "password":
+            raise DataError(f"`{path}` is protected by a password", "save a copy without one")
+        case "invalid" if "limit exceeded" in facts["reason"].lower():
+            raise DataError(f"`{path}` has a sheet that is too large to read: {facts['reason']}", _SMALLER)
+        case "invalid":
+            raise DataError(f"`{path}` is not a valid workbook: {facts['reason']}", DAMAGED)
+        case "sheet":
+            raise DataError(f"`{path}` has no sheet `{sheet}`", suggestion(sheet, facts["sheets"]))
+    return facts, dict(lines)
 
-    Raises:
-        DataError: with the limit.
-    """
+
+def _read_content(path: Path) -> bytes:
+    """Return the bytes of a workbook, unless the sizes that it declares are beyond the limits."""
     with open_file(path) as file:
-        if not zipfile.is_zipfile(file):
-            return
-        try:
-            size = sum(each.file_size for each in zipfile.ZipFile(file).infolist())
-        except zipfile.BadZipFile as error:
-            raise DataError(f"`{path}` is not a valid workbook: {error}", DAMAGED) from error
-    if size > LIMIT:
-        raise DataError(f"`{path}` decompresses to more than {LIMIT} bytes", "split the table")
-
-
-def _chosen(path: Path, workbook: CalamineWorkbook, sheet: str) -> tuple[str, list[str]]:
-    """Return the name of the sheet to read, and a note if it was guessed."""
-    if sheet and sheet not in workbook.sheet_names:
-        raise DataError(f"`{path}` has no sheet `{sheet}`", suggestion(sheet, workbook.sheet_names))
-    if sheet or len(workbook.sheet_names) == 1:
-        return sheet or workbook.sheet_names[0], []
-    sizes = {}
-    for name in workbook.sheet_names:
-        each = workbook.get_sheet_by_name(name)
-        sizes[name] = each.height * each.width
-    largest = max(sizes, key=lambda name: sizes[name])
-    others = [name for name, size in sizes.items() if size and name != largest]
-    notes = [f"read the sheet `{largest}`, not {', '.join(f'`{name}`' for name in others)}"] if others else []
-    return largest, notes
+        size = expanded = file.seek(0, io.SEEK_END)
+        if zipfile.is_zipfile(file):
+            try:
+                expanded = sum(each.file_size for each in zipfile.ZipFile(file).infolist())
+            except (zipfile.BadZipFile, ValueError, NotImplementedError) as error:
+                raise DataError(f"`{path}` is not a valid workbook: {error}", DAMAGED) from error
+        if max(size, expanded) > LIMIT:
+            raise DataError(f"`{path}` decompresses to more than {LIMIT} bytes", "split the table")
+        limits.require_expansion(path, expanded, size)
+        limits.require_memory(f"`{path}`", 2 * size)
+        file.seek(0)
+        return file.read()
 
 
 def _written(cell: Any) -> str:
     """Return a cell as text; a whole number has no decimal point."""
+    if isinstance(cell, list):
+        return str(cell[1])
     return str(int(cell)) if isinstance(cell, float) and cell.is_integer() else str(cell).strip()
 
 
@@ -94,17 +121,10 @@ def _cells(column: list[Any]) -> Cells:
     text, numbers, dates = list[str | None](), list[float | None](), list[float | None]()
     for cell in column:
         is_number = isinstance(cell, int | float) and not isinstance(cell, bool)
-        day = _day(cell)
+        day = cell[0] if isinstance(cell, list) else None
         text.append(None if is_number or day is not None or cell == "" else str(cell))
         numbers.append(float(cell) if is_number else None)
         dates.append(day)
     return Cells(
         pl.Series(text, dtype=pl.String), pl.Series(numbers, dtype=pl.Float64), pl.Series(dates, dtype=pl.Float64)
     )
-
-
-def _day(cell: Any) -> float | None:
-    """Return a date in days since 1970; None for anything else."""
-    if isinstance(cell, datetime.datetime):
-        return (cell - datetime.datetime(1970, 1, 1)).total_seconds() / 86400
-    return float((cell - datetime.date(1970, 1, 1)).days) if isinstance(cell, datetime.date) else None

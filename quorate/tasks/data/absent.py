@@ -2,11 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
 import torch
 from torch import Tensor
 
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, MissingFile
 from quorate.tasks.data import Data
+
+_unwanted = ContextVar("unwanted", default=False)
+
+
+@contextmanager
+def without_data() -> Iterator[None]:
+    """While the context lasts, tasks that call `require_wanted` take their data for absent."""
+    token = _unwanted.set(True)
+    try:
+        yield
+    finally:
+        _unwanted.reset(token)
+
+
+def require_wanted() -> None:
+    """Raise `MissingFile` within `without_data`, before a task reads data that its model does not depend on."""
+    if _unwanted.get():
+        raise MissingFile("the training data were not read, since only the model was asked for")
 
 
 class AbsentData(Data):

@@ -22,8 +22,10 @@ import polars as pl
 import torch
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns.delimited import count_lines
 from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells
 from quorate.tasks.columns.layout import SAMPLE, Header, find_header, is_header_row, name_columns
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
@@ -176,6 +178,7 @@ def _locate_in_sheet(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str
 
 def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: str) -> Table | None:
     """Read the allowed columns of a file of text; None if it has no column that the site names."""
+    length = count_lines(path)
     with _open_text(path) as text:
         start = text.read(_START)
     if rules.limiting_rule and holds_records(start):
@@ -192,7 +195,9 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     top, row = tops[separator], scores[separator][1]
     _require_titles_only(rules, path, top, row)
     names = name_columns(top[row])
+    limits.require_columns(path, len(names))
     allowed, person = _choose(gate, rules, path, names, encoding)
+    limits.require_table(path, length, len(allowed))
     lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
     ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
     notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import polars as pl
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.columns.site_files import TABLE_SUFFIXES
 from quorate.tasks.columns.tables import files_of, read_rows
@@ -22,7 +23,7 @@ from quorate.tasks.readers.texts import read_text
 MESSAGES = "messages"
 """The key of JSON that holds a chat: a list of `{"role": "user", "content": "..."}`."""
 _JSON = (".json", ".jsonl", ".ndjson")
-_LONGEST = 1 << 26  # characters of a line of JSON
+_LONGEST = limits.LINE_BYTES  # characters of a line of JSON
 
 
 class Message(NamedTuple):

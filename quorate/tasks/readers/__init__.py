@@ -18,10 +18,11 @@ from typing import BinaryIO
 
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError, MissingFile
 from quorate.tasks.data_gate.gate import admit_file, get_gate
 
-LIMIT = 2**32  # bytes in memory of the arrays of one file
+LIMIT = limits.FILE_BYTES  # bytes in memory of the arrays of one file
 DEFLATE = 1032  # the largest compression ratio of gzip and zip
 DAMAGED = "get the file again: it is damaged, or of another format than its name says"
 

@@ -13,6 +13,7 @@ from typing import BinaryIO
 import torch
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import DAMAGED, DEFLATE, LIMIT, open_content, open_file
 
@@ -62,6 +63,8 @@ def _read(path: Path, stream: BinaryIO, dimensions: int, at_most: int) -> Tensor
             f" but at most {at_most - head} can follow",
             DAMAGED,
         )
+    limits.require_expansion(path, stated, path.stat().st_size)
+    limits.require_memory(f"`{path}`", stated)
     body = bytearray()
     while len(body) <= stated and (chunk := stream.read(min(CHUNK, stated + 1 - len(body)))):
         body += chunk

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import DAMAGED, LIMIT, require_all_columns
 from quorate.tasks.readers.lines import read_lines
@@ -54,6 +55,7 @@ def read_libsvm(path: Path, features: int, dtype: torch.dtype) -> tuple[Tensor, 
             f"`{path}`: {n} samples of {features} features take more than {LIMIT} bytes as dense rows",
             "use fewer samples or features",
         )
+    limits.require_memory(f"`{path}`: {n} samples of {features} features", n * features * rows.dtype.itemsize)
     rows.resize(n, features)
     x, y = torch.from_numpy(rows.toarray()).to(dtype), torch.from_numpy(labels)
     finite = x.isfinite().all(dim=1) & y.isfinite()

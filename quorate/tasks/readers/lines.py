@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 from quorate.core.errors import DataError
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content
+from quorate.tasks.readers.expansion import require_gzip_expansion
 
 MAX_LINE_LENGTH = 2**16  # characters
 _END_OF_FILE = "\x1a"  # of DOS, whose `copy` still adds it
@@ -52,6 +53,7 @@ def read_lines(path: Path, longest: int = MAX_LINE_LENGTH) -> Iterator[tuple[int
     with open_content(path, compressed=path.suffix == ".gz") as stream:
         if path.stat().st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
+        require_gzip_expansion(path)
         yield from _lines(path, stream, longest)
 
 

@@ -19,6 +19,7 @@ from typing import IO
 import torch
 from torch import Tensor
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import DAMAGED, DEFLATE, LIMIT, open_file
 
@@ -74,6 +75,8 @@ def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tens
                 f"`{path}`: the header of `{key}` states the shape {shape}, {stated} bytes, but {possible} follow",
                 DAMAGED,
             )
+        limits.require_expansion(path, stated, info.compress_size)
+        limits.require_memory(f"`{path}`: `{key}`", 2 * stated)
         body = bytearray(member.read())
     if len(body) != stated:
         raise DataError(f"`{path}` is truncated: `{key}` has {len(body)} bytes instead of {stated}", DAMAGED)

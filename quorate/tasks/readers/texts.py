@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import LIMIT, open_file, require_all_columns
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
@@ -19,6 +20,7 @@ def read_text(path: Path) -> str:
     with open_file(path) as file:
         if os.fstat(file.fileno()).st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
+        limits.require_memory(f"`{path}`", 2 * os.fstat(file.fileno()).st_size)
         raw = file.read()
     refuse_other_formats(path, raw[:64])
     try:

@@ -6,6 +6,7 @@ import polars as pl
 import pytest
 import xlsxwriter
 
+from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
 from quorate.tasks.data_gate import DataRules, guard_data
@@ -149,3 +150,21 @@ def test_a_damaged_workbook_is_refused(tmp_path):
     for name in ("table.xlsx", "table.parquet"):
         with pytest.raises(DataError, match="not a valid"):
             read(tmp_path / name)
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        (b"a," * 100_000 + b"a\n1\n", "has 100,001 columns or more; a table may have 100,000"),
+        (b"a" * 1_100_000, "no header that ends within its first 1,048,576 characters"),
+        (b"a\n" + b"1" * 3_000_000, "line 2 has more than 2,000,000 bytes"),
+        (b"a,b,c,d,e,f\n" + b"1\n" * 100_000, "100,001 rows of 6 columns would take at least 16.8 MB"),
+    ],
+    ids=["columns", "header", "line", "cells"],
+)
+def test_text_beyond_a_limit_is_refused(tmp_path, monkeypatch, content, says):
+    monkeypatch.setattr(limits, "LINE_BYTES", 2_000_000)
+    monkeypatch.setattr(limits, "machine_memory", lambda: 10**7)
+    (tmp_path / "a.csv").write_bytes(content)
+    with pytest.raises(DataError, match=says):
+        read(tmp_path / "a.csv")

@@ -128,7 +128,12 @@ def test_only_known_places_open_files_or_list_folders():
     }
     assert {each for each in found if not each.startswith("data_gate/")} == {
         "readers/__init__.py",  # `open_file`, which asks the gate
-        *("readers/npz.py", "columns/delimited.py", "columns/files.py", "columns/workbooks.py"),  # after `open_file`
+        *(
+            "readers/npz.py",
+            "columns/delimited.py",
+            "columns/files.py",
+            "columns/workbook_process.py",
+        ),  # after `open_file`
         *("columns/tables.py", "data/labelled_files.py", "images.py"),  # ask the gate for each file
         *("models/pretrained.py", "language/pretrained_blocks.py"),  # inside `loading`, which asks the gate
         *("columns/site_files.py", "digits.py", "script.py"),  # read none of a site's data

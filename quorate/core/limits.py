@@ -1,0 +1,126 @@
+"""The limits of files and recipes, which `docs/limits.md` lists, and the checks that refuse what is beyond them.
+
+A file is judged by the sizes that it declares, before it is expanded. Limits that depend on the machine's memory refuse
+only what can't fit, so the estimates that they are compared with are low.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from contextlib import suppress
+from pathlib import Path
+
+from quorate.core import units
+from quorate.core.errors import DataError
+
+FILE_BYTES = 1 << 32
+"""Bytes of a data file's content, and of the arrays that are made of it."""
+FREE_EXPANSION, EXPANSION_RATIO = 1 << 28, 200
+"""A compressed file may expand to so many bytes, or to this multiple of its size, whichever is more."""
+COLUMNS = 100_000
+CELL_BYTES = 24
+"""The memory that a cell of a table takes while it is read, besides its text; and each row as much again."""
+LINE_BYTES = 1 << 26
+"""Bytes of a line of a table, and characters of a line of JSON."""
+HEADER_CHARACTERS = 1 << 20
+"""The beginning of a table's file within which its header must end."""
+WORKBOOK_BYTES, WORKBOOK_RATIO = 700 << 20, 100
+"""The memory for reading a workbook: so many bytes, plus this multiple of the file's size."""
+WORKBOOK_SECONDS, WORKBOOK_SECONDS_PER_MB = 4, 10
+"""The processor time for reading a workbook: so many seconds, plus this many for each megabyte of the file."""
+SHEET_ROWS, SHEET_COLUMNS, SHEET_CHARACTERS = 1_048_576, 16_384, 32_767
+"""What a sheet of an .xlsx file holds, and one of its cells."""
+IMAGE_PIXELS = 178_956_970
+"""Pixels of one image; this is Pillow's limit, too."""
+TOML_BYTES = 1 << 23
+TOML_KEYS = 500_000
+"""Keys of a TOML text; each part of a dotted key counts."""
+NESTING = 100
+"""Levels of tables and lists in TOML, and of columns in Parquet."""
+WORKERS = 1_000_000
+THREADS = 4096
+LAYERS = 1000
+FACTORS = 1 << 16
+REPETITIONS = 100_000
+"""Of what is prepared or repeated within a single step or round, such as local epochs."""
+TIMEOUT = 10**9
+"""Seconds; the clocks of the system can't wait much longer."""
+WHOLE_NUMBER = 2**63 - 1
+"""The largest whole number of TOML, and of PyTorch's sizes."""
+
+_CGROUPS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+
+
+def machine_memory() -> int:
+    """Return the bytes that this process can have: memory and swap, or a lower limit of a container or `ulimit`."""
+    found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with suppress(OSError, IndexError, ValueError):
+        found[0] += 1024 * int(Path("/proc/meminfo").read_bytes().partition(b"SwapTotal:")[2].split()[0])
+    for name in _CGROUPS:
+        with suppress(OSError, ValueError):  # without a limit, the file says "max"
+            found.append(int(Path(name).read_bytes()))
+    found += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    return min(each for each in found if each > 0)
+
+
+def describe_shortage(what: str, needed: float) -> str | None:
+    """Return the sentence that something does not fit into the machine's memory; None if it may fit.
+
+    Args:
+        what: the subject of the sentence, such as "a batch of 5 samples".
+        needed: bytes, at least.
+    """
+    if needed <= (memory := machine_memory()):
+        return None
+    return f"{what} would take at least {units.size(needed)} of memory, and this machine allows {units.size(memory)}"
+
+
+def require_memory(what: str, needed: float, hint: str = "split the file, or use a machine with more memory") -> None:
+    """Refuse data that can't fit into the machine's memory; see `describe_shortage`.
+
+    Raises:
+        DataError: with both sizes.
+    """
+    if problem := describe_shortage(what, needed):
+        raise DataError(problem, hint)
+
+
+def require_expansion(path: Path, expanded: int, compressed: int) -> None:
+    """Refuse a file, or a part of it, that expands far more than real data do.
+
+    Raises:
+        DataError: with both sizes.
+    """
+    if expanded > max(FREE_EXPANSION, EXPANSION_RATIO * compressed):
+        raise DataError(
+            f"`{path}` expands from {units.size(compressed)} to {units.size(expanded)} or more, which is over"
+            f" {EXPANSION_RATIO} times its size",
+            "if it really holds so much, save it without compression, or split it",
+        )
+
+
+def require_columns(path: Path, columns: int) -> None:
+    """Refuse a table with too many columns.
+
+    Raises:
+        DataError: with the limit.
+    """
+    if columns > COLUMNS:
+        raise DataError(
+            f"`{path}` has {columns:,} columns or more; a table may have {COLUMNS:,}",
+            "save it with the columns that you need",
+        )
+
+
+def require_table(path: Path, rows: int, columns: int, text: int = 0) -> None:
+    """Refuse a table that has too many columns, or can't fit into the machine's memory.
+
+    Args:
+        text: bytes of all its texts.
+
+    Raises:
+        DataError: with the limit.
+    """
+    require_columns(path, columns)
+    require_memory(f"`{path}`: {rows:,} rows of {columns:,} columns", rows * (columns + 1) * CELL_BYTES + text)

@@ -1,0 +1,78 @@
+"""A script that reads one sheet of a workbook, within limits of memory and processor time.
+
+calamine allocates all cells between the first and the last one of a sheet, copies a shared text into each cell, and
+aborts its process if memory runs out. None of that shows in the size of a file, so it runs in a process of its own.
+The script imports nothing of Quorate, so that it starts quickly.
+
+Standard input is a line of JSON with the arguments of `main`, and then the workbook. Standard output is lines of JSON:
+an object with `problem`, or with the sheet's name; then `[number, cells]` for each row that is not empty. A date is
+`[days since 1970, text]`.
+"""
+
+from __future__ import annotations
+
+import datetime
+import io
+import json
+import resource
+import sys
+from contextlib import suppress
+from typing import Any
+
+from python_calamine import CalamineError, CalamineWorkbook, PasswordError, load_workbook
+
+
+def main(sheet: str, memory: int, seconds: int) -> None:
+    """Write a sheet of the workbook on standard input; "": the one with most cells."""
+    for kind, limit in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CPU, seconds)):
+        with suppress(ValueError, OSError):  # there is a lower limit already, or the system has none of this kind
+            resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
+    try:
+        with load_workbook(io.BytesIO(sys.stdin.buffer.read())) as workbook:
+            if not workbook.sheet_names or (sheet and sheet not in workbook.sheet_names):
+                _write({"problem": "sheet", "sheets": workbook.sheet_names})
+                return
+            name, others = (sheet, []) if sheet else _find_largest(workbook)
+            rows = workbook.get_sheet_by_name(name).to_python(skip_empty_area=False)
+    except PasswordError:
+        _write({"problem": "password"})
+    except CalamineError as error:
+        _write({"problem": "invalid", "reason": str(error)[:200]})
+    else:
+        _write({"sheet": name, "others": others, "height": len(rows), "width": len(rows[0]) if rows else 0})
+        for number, row in enumerate(rows):
+            if row.count("") < len(row):
+                _write([number, row])
+
+
+def _find_largest(workbook: CalamineWorkbook) -> tuple[str, list[str]]:
+    """Return the name of the sheet with most cells, and those of the others that are not empty."""
+    if len(workbook.sheet_names) == 1:
+        return workbook.sheet_names[0], []
+    sizes = {}
+    for name in workbook.sheet_names:
+        each = workbook.get_sheet_by_name(name)
+        sizes[name] = each.height * each.width
+        del each  # before the next one is read
+    largest = max(sizes, key=lambda name: sizes[name])
+    return largest, [name for name, size in sizes.items() if size and name != largest]
+
+
+def _convert(cell: Any) -> Any:
+    """Return the form in JSON of a date, a time or a duration."""
+    if isinstance(cell, datetime.datetime):
+        return [(cell - datetime.datetime(1970, 1, 1)).total_seconds() / 86400, str(cell)]
+    if isinstance(cell, datetime.date):
+        return [float((cell - datetime.date(1970, 1, 1)).days), str(cell)]
+    return str(cell)
+
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_convert)
+
+
+def _write(value: Any) -> None:
+    sys.stdout.buffer.write(_ENCODER.encode(value).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main(**json.loads(sys.stdin.buffer.readline()))

@@ -1,0 +1,48 @@
+from pathlib import Path
+
+from quorate.core import limits
+from quorate.serving.endpoint import http_endpoint
+from quorate.serving.tiers.protocol import MAX_SAMPLES
+from quorate.sites import monitoring
+from quorate.sites.pages import server
+from quorate.volunteers.messages import MAX_REQUEST
+
+PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+
+
+def size(count):
+    shift, unit = next(each for each in ((30, "GiB"), (20, "MiB"), (10, "KiB")) if count % (1 << each[0]) == 0)
+    return f"{count >> shift} {unit}"
+
+
+def test_the_page_states_the_limits_of_the_code():
+    rows = [line.strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
+    stated = [limit for what, limit in rows if what not in ("what", "---")]
+    assert stated == [
+        size(limits.FILE_BYTES),
+        f"{size(limits.FREE_EXPANSION)}, or {limits.EXPANSION_RATIO} times the file's size if that is more",
+        f"{limits.COLUMNS:,}",
+        f"memory, at {limits.CELL_BYTES} bytes for each cell and each row",
+        f"within the first {limits.HEADER_CHARACTERS:,} characters",
+        size(limits.LINE_BYTES),
+        f"{limits.NESTING}",
+        f"{size(limits.WORKBOOK_BYTES)}, plus {limits.WORKBOOK_RATIO} times the file's size",
+        f"{limits.WORKBOOK_SECONDS} s, plus {limits.WORKBOOK_SECONDS_PER_MB} s for each MB of the file",
+        f"{limits.IMAGE_PIXELS:,}",
+        f"{size(limits.FILE_BYTES)}, at 4 bytes for each channel of a pixel",
+        size(limits.TOML_BYTES),
+        *(f"{each:,}" for each in (limits.TOML_KEYS, limits.NESTING, limits.WORKERS, limits.THREADS, limits.LAYERS)),
+        f"{limits.FACTORS:,}",
+        f"{limits.REPETITIONS:,}",
+        f"{limits.TIMEOUT:,} s",
+        f"{limits.WHOLE_NUMBER:,}",
+        "memory, at twice their size",
+        *(f"{each:,}" for each in (limits.SHEET_ROWS, limits.SHEET_COLUMNS, limits.SHEET_CHARACTERS)),
+        size(http_endpoint.MAX_BODY),
+        f"{http_endpoint._CONNECTIONS}",
+        f"{MAX_SAMPLES:,}",
+        size(server._FORM_BYTES),
+        f"{server._CONNECTIONS}",
+        f"{monitoring._CONNECTIONS}",
+        size(MAX_REQUEST),
+    ]

@@ -1,0 +1,23 @@
+import pytest
+import torch
+from torch import nn
+
+from quorate.core import limits
+from quorate.core.errors import RecipeError
+from quorate.training.gradient import made
+
+
+def model(layers, device="cpu"):
+    return nn.ParameterList(torch.empty(25_000_000, device=device) for _ in range(layers))  # never touched
+
+
+def test_a_model_is_refused_at_the_first_parameter_that_does_not_fit(monkeypatch):
+    monkeypatch.setattr(limits, "machine_memory", lambda: 500_000_000)
+    assert len(made(lambda: model(2))) == 2
+    with pytest.raises(RecipeError, match="a model with 75,000,000 parameters or more would take at least 600 MB"):
+        made(lambda: model(1000))
+
+
+def test_other_modules_and_those_without_memory_are_not_limited(monkeypatch):
+    monkeypatch.setattr(limits, "machine_memory", lambda: 1)
+    assert len(model(1)) == len(made(lambda: model(1, "meta"))) == 1
