@@ -110,7 +110,8 @@ class ClientEvaluator:
             parameters: (d,).
         """
         training, test = self._training, self._training.task.test
-        if not test.in_memory or training.task.loss is own_loss or not self._returns_one_tensor:
+        in_memory = test.in_memory and training.train.in_memory
+        if not in_memory or training.task.loss is own_loss or not self._returns_one_tensor:
             return self._one_by_one(parameters, owns)
         held = [each.positions for each in owns if each.how == "held out"]
         positions = torch.cat(held) if held else torch.empty(0, dtype=torch.int64)

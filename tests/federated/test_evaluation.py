@@ -185,3 +185,13 @@ def test_worst_is_at_most_the_mean_is_at_most_the_best(values):
     assert found["worst_decile"] <= found["mean"] + 1e-12
     assert found["mean"] <= found["best_decile"] + 1e-12
     assert found["deviation"] >= 0
+
+
+@pytest.mark.parametrize("held_out", [0.0, 0.5])
+def test_training_data_may_be_read_one_by_one_while_the_test_data_are_in_memory(held_out):
+    task, found = blobs(), []
+    for train in (task.train, Samples(list(zip(task.train.x, task.train.y, strict=True)))):
+        made = training(1, replace(task, train=train))
+        measuring = ClientEvaluator(made, held_out)
+        found += measuring.values(made.initial(), [measuring.own(0, torch.arange(60))])
+    assert found[1] == pytest.approx(found[0])
