@@ -6,8 +6,10 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.differential.example_level import check_model, take_examples
+from quorate.privacy.differential.example_level import PrivateGradient, check_model, take_examples
+from quorate.privacy.differential.randomness import system_randomness
 from quorate.tasks.data.repeats import has_repeats
+from quorate.training.gradient import Batch
 from quorate.training.training import Training
 
 _ONCE = "DP-SGD protects an example that is in a step once at most"
@@ -37,6 +39,20 @@ def check_examples(training: Training, settings: PrivacySettings, batch: int | s
     if not training.task.train.absent:
         _require_each_once(training, batch)
         take_examples(training.train, torch.zeros(1, dtype=torch.int64), training.rand, ("trial",))
+
+
+def try_private_step(training: Training, settings: PrivacySettings) -> None:
+    """Compute the clipped gradient of one example and discard it, so that an error shows before anybody is charged.
+
+    Raises:
+        QuorateError: as a step of DP-SGD would.
+    """
+    if settings.example_clip_norm is None or training.task.train.absent:
+        return
+    private = PrivateGradient(training.gradient, settings.example_clip_norm, 0.0, 1, system_randomness())
+    (marked,) = private.marked([torch.zeros(1, dtype=torch.int64)])
+    with training.gradient.seeded(training.rand.seed):
+        private(training.initial(), Batch(marked, len(marked), ("trial",), training.rand))
 
 
 def _require_each_once(training: Training, batch: int | str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from quorate.core.log import Problem
 from quorate.federated.differential_privacy_checks import check_encoding
-from quorate.federated.example_checks import check_examples
+from quorate.federated.example_checks import check_examples, try_private_step
 from quorate.federated.private_mean import private_mean
 from quorate.federated.protected_updates import protected_updates
 from quorate.federated.round_settings import FED_AVG
@@ -40,6 +40,7 @@ def check_private_training(recipe: Recipe, training: Training) -> None:
     program = recipe.program.keywords
     private_mean(recipe.exchange, training, 1)
     check_examples(training, recipe.privacy, program.get("batch", 10))
+    try_private_step(training, recipe.privacy)
     protected = protected_updates(recipe.exchange, program.get("algorithm", FED_AVG), training, recipe.workers)
     if protected is not None:
         is_late = "buffer" in program or program.get("late") == "buffer"

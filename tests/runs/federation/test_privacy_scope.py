@@ -81,3 +81,14 @@ def test_identical_samples_are_warned_of(in_memory):
 def test_the_forecast_leaves_out_samples_that_are_held_out():
     halved = epsilon_of_examples(recipe_of(EXAMPLES, held_out=0.5), training_of())
     assert halved == epsilon_of_examples(recipe_of(EXAMPLES), training_of((X[:100], Y[:100])))
+
+
+def test_what_a_step_of_dp_sgd_would_refuse_is_refused_before():
+    class Decaying(torch.nn.Linear):
+        def forward(self, x):
+            self.weight.data.mul_(0.5 if x.sum().item() else 1.0)
+            return super().forward(x)
+
+    task = Task(lambda: Decaying(100, 2), torch.nn.functional.cross_entropy, (X, Y), Data(X, Y))
+    with pytest.raises(RecipeError, match="changes its parameters"):
+        check_private_training(recipe_of(EXAMPLES), Training(task, iid, 4, Rand(0)))
