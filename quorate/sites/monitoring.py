@@ -118,7 +118,7 @@ def of_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], boo
         yield Metric("trainings", "Trainings at this site, by their state.", "state", states)
         yield Metric("sent_bytes", "Bytes of all replies that have left this site.", "", {"": sent()})
         epsilons = {"all": spent.total, "365 days": spent.year}
-        yield Metric("epsilon", "The epsilon that trainings may have spent.", "period", epsilons)
+        yield Metric("epsilon", "The epsilon of what this site has sent, by its own account.", "period", epsilons)
         ends = x509.expires(identity.cert).timestamp()
         yield Metric("certificate_ends_seconds", "When this site's certificate ends, as Unix time.", "", {"": ends})
         yield Metric("problems", "Events that needed attention, since the beginning.", "", {"": problems()})

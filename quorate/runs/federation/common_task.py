@@ -21,7 +21,7 @@ import grpc
 import numpy as np
 from safetensors.numpy import load_file
 
-from quorate.core.errors import DataError, QuorateError, RecipeError, RunError
+from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import reply_of, report
@@ -318,6 +318,8 @@ async def agreed(
             continue
         last = time.monotonic()
         if answer.state == "settled":
+            if others := sorted(answer.task.keys() - set(_SETTLED)):  # such as other files, or code
+                raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             *used, target = (each["name"] for each in answer.task["features"])

@@ -16,11 +16,13 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
+from quorate.network import background
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.sites.protocol import LONGEST_DEPOSIT, Notice, Report, digest_deposit
 from quorate.sites.site.account import Account, locate_copy, merge, parse, serialize
 from quorate.sites.site.site import Site
 
+_NAME = "the privacy account"
 _NONCE = 12  # bytes
 _BLOCK = 4096  # bytes to which a copy is padded: its length must not reveal the numbers in it
 
@@ -43,7 +45,7 @@ class AccountCopies:
         self._seen = digest_deposit("")  # of the server's copy
         self._deposited: str | None = None  # its content; None until that is merged into the account
         self._received = ""
-        self._modified, self._problem = 0, ""
+        self._modified = 0
 
     def open(self) -> None:
         """Merge the copies on this machine, and the trainings of version 0.3."""
@@ -80,6 +82,7 @@ class AccountCopies:
         if self._deposited is not None:
             try:
                 entries = Account(self._site.home, self.local).read()
+                background.clear(_NAME)
                 deposit = self._seal(text) if entries and (text := serialize(entries)) != self._deposited else ""
             except QuorateError as error:
                 self._note_problem(error)
@@ -107,9 +110,7 @@ class AccountCopies:
             self._note_problem(error)
 
     def _note_problem(self, error: QuorateError) -> None:
-        if error.problem != self._problem:
-            self._problem = error.problem
-            self._log(Problem("; ".join(filter(None, (error.problem, error.hint)))))
+        background.report(_NAME, background.describe(error), self._log)
 
     def _seal(self, text: str) -> str:
         content, nonce = zlib.compress(text.encode()), os.urandom(_NONCE)

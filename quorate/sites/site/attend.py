@@ -15,6 +15,7 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
 from quorate.engines.grpc.renewal import while_renewing
+from quorate.network.background import surviving
 from quorate.network.channels import back_off
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
@@ -74,7 +75,8 @@ class Attendant:
         self._processes = Processes(work.__name__, *_PRELOADED)
 
     def _log(self, text: str, training: Training | None = None) -> None:
-        self.site.note(text, "" if training is None else training.id)
+        with surviving("writing the site's log", self._print):
+            self.site.note(text, "" if training is None else training.id)
         self._print(text if training is None else type(text)(f"{training.name}: {text}"))
 
     async def run(self) -> None:
@@ -179,7 +181,8 @@ class Attendant:
         connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
         seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
         while True:
-            self.site.show_life()
+            with surviving("writing to the site's home", self._print):
+                self.site.show_life()
             self._changed.clear()
             asking = asyncio.create_task(connection.report(self._copies.attach(self._current(seen))))
             changed = asyncio.create_task(self._changed.wait())
@@ -193,7 +196,8 @@ class Attendant:
             except RunError as error:
                 outages.failed(error.problem, heard, None)
                 if self.connected:
-                    self.site.note(Problem(error.problem))
+                    with suppress(OSError):
+                        self.site.note(Problem(error.problem))
                 self.connected = False
                 await back_off(attempt, _PAUSE, _LONGEST)
                 seen, attempt = -1, attempt + 1
@@ -206,8 +210,9 @@ class Attendant:
                 self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
                 self.connected = True
             heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
-            self._copies.receive(notice)  # before anything is decided
-            self._hear(notice)
+            with surviving("storing the server's offers", self._print):
+                self._copies.receive(notice)  # before anything is decided
+                self._hear(notice)
 
     async def _watch_account(self) -> None:
         """Send the server a new copy of the privacy account soon after each change."""
@@ -270,6 +275,8 @@ class Attendant:
             return
         self.site.save(training)
         self._log(training.why, training)
+        if training.state == "ended":
+            work.write_report(self._place, training.id)
 
     def _why_over(self, training: Training) -> str:
         """Return why the server has ended a training, if it has said so."""
@@ -286,13 +293,11 @@ class Attendant:
                 said = decisions
                 self._changed.set()
             rules = self._read_rules()
-            if rules is not None and (training := self._next(rules)) is not None:
-                if self._needs_decision(training, rules):
-                    await self._decide(training, rules)
-                else:
-                    await self._train(training, rules)
-            else:
-                await asyncio.sleep(_POLL)
+            with surviving("taking part in trainings", self._log):
+                if rules is not None and (training := self._next(rules)) is not None:
+                    await (self._decide if self._needs_decision(training, rules) else self._train)(training, rules)
+                    continue
+            await asyncio.sleep(_POLL)
 
     def _next(self, rules: Rules) -> Training | None:
         """Return a training that runs and waits for this site, or else one to decide about; None if there is none."""

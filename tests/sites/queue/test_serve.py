@@ -23,6 +23,7 @@ from quorate.sites.queue.serve import QueueServer
 from quorate.sites.site import attend, work
 from quorate.sites.site.attend import Attendant
 from quorate.sites.site.processes import Processes
+from quorate.sites.site.site import Site
 from tests.network.conftest import healthy  # noqa: F401
 
 RECIPE = """
@@ -315,3 +316,34 @@ def test_a_full_disk_is_reported_and_the_training_goes_on_when_there_is_space(la
     assert it.states() == {"one": "finished"}
     assert "`queue.json`: No space left on device" in health[0]
     assert any("the disk is full" in each["text"] for each in it.queue.events())
+
+
+def test_rules_that_are_tightened_end_a_training_that_runs(lab):
+    it = lab(RULES, RULES)
+    (it.queue.folder / "one.toml").write_text(RECIPE.replace("rounds = 2", "rounds = 100_000"))
+    north = it.sites[0].site
+
+    async def tighten():
+        while not north.sent():
+            await asyncio.sleep(0.05)
+        (north.home.parent / "0.toml").write_text(RULES + "epsilon_total = 1\n")
+
+    it.until(lambda: it.states().get("one") in OVER, tighten())
+    assert [each.state for each in north.trainings()] == ["refused"]
+    assert "`epsilon_total = 1`" in it.queue.find("one").why
+
+
+def test_a_site_goes_on_by_itself_when_its_disk_has_room_again(lab, monkeypatch):
+    it, save, failures = lab(RULES, RULES), Site.save, []
+    (it.queue.folder / "one.toml").write_text(RECIPE)
+
+    def fail_at_first(site, training):
+        if training.state == "training" and len(failures) < 2:
+            failures.append(training.id)
+            raise OSError(errno.ENOSPC, "No space left on device")
+        save(site, training)
+
+    monkeypatch.setattr(Site, "save", fail_at_first)
+    it.until(lambda: it.states().get("one") in OVER)
+    assert it.states() == {"one": "finished"}
+    assert any("No space left on device" in line for line in it.log)

@@ -297,6 +297,17 @@ def test_a_category_of_few_people_is_not_named_however_many_rows_they_have(ward,
     assert [(each["kind"], each["people"]) for each in ward.site.sent()] == [("columns", 200 // per_person)]
 
 
+@pytest.mark.parametrize("change", [{"model": "os:system"}, {"file": "other.csv"}, {"name": "digits"}])
+def test_a_server_cannot_change_the_task_when_it_settles_the_columns(ward, monkeypatch, change):
+    async def settle(identity, question, settings):
+        return common_task.Answer(state="settled", task={"features": [{"name": "sick"}], **change})
+
+    monkeypatch.setattr(common_task, "ask", settle)
+    id = ward.offer(task="")
+    assert ward.take_part(id, rounds(1)) == []
+    assert "after the recipe was checked" in ward.site.load(id).why
+
+
 def test_the_officer_reads_what_the_gates_have_recorded(ward, tmp_path):
     id = ward.offer(DP_SGD)
     ward.take_part(id, rounds(2), never=("town",), epsilon_total=2.0)
