@@ -81,6 +81,15 @@ def _write_atomically(path: Path, content: bytes, private: bool) -> None:
         raise
 
 
+def sync_folder(folder: Path) -> None:
+    """Wait until a folder's entries are on the disk."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def to_json(value: Any, indent: int | None = None) -> str:
     """Return a value as JSON, with null for NaN and infinity, which RFC 8259 does not know."""
     return json.dumps(_finite(value), indent=indent, allow_nan=False)

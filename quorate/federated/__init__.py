@@ -153,6 +153,9 @@ class Server(Protocol):
             final: the client is excluded from the rest of the run, also after a crash.
         """
 
+    def leave_out(self, reply: Reply, why: str) -> None:
+        """Record that the next commit's model lacks the update of an accepted reply, and why."""
+
     def request(self, reply: Reply) -> Request | None:
         """Return the request of a reply that is neither accepted nor rejected; None if it was lost in a crash."""
 
@@ -193,6 +196,8 @@ class Server(Protocol):
         weights: Sequence[float] | None = None,
     ) -> None:
         """Complete a round atomically: keep the state, and delete the accepted replies that it contains.
+
+        The state survives a crash before anything is recorded or sent of it.
 
         Args:
             round: number of completed rounds, from 1.

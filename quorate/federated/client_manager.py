@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
@@ -27,6 +28,10 @@ from quorate.training.training import Training
 _SAFETY = 0.8  # share of the deadline that the steps of a slow client may take
 _REASONS = 3  # failures that an error message lists
 _ATTEMPTS = 5  # at secure aggregation, without success
+
+
+class UnitTooSmall(NotRecoverable):
+    """A round needs a client whose weight exceeds the unit of its secure sum, and has to begin anew."""
 
 
 class ClientManager:
@@ -73,7 +78,10 @@ class ClientManager:
             else SecureRounds(server, protected, settings.patience, most or replies, discounted, self._accept_or_reject)
         )
         self._audits = audits_of(server, clients, settings.audits / replies, settings.tolerance)
-        self._anew = 0  # attempts at the current round
+        self._round = 0
+        self._anew: tuple[int, int] = tuple(json.loads(server.noted(ATTEMPT) or "[0, 0]"))  # a round, and its attempts
+        self._returned = False  # clients have had time to reconnect after a restart of the server
+        self._reported = set[int]()  # clients whose facts are known
         self._vain, self._vain_since, self._seen = 0, 0.0, list[float | None]()
         self._failures: list[str] = []
 
@@ -108,8 +116,54 @@ class ClientManager:
         enough = facts.get("samples", math.inf) >= least_samples(require)
         return enough and all(facts.get(name, -math.inf) >= least for name, least in require.items())
 
+    async def wait_for_return(self) -> None:
+        """After a restart of the server, wait once for the clients that it knew, for `gathering` seconds at most.
+
+        Else, the order in which they reconnect would decide who is selected.
+        """
+        server, missing = self._server, set() if self._returned else set(self.model.known.samples)
+        until, self._returned = server.now() + self.settings.gathering, True
+        while missing:
+            server.present()  # which `arrivals` compares with
+            missing = {client for client in missing if not server.facts(client)}.difference(server.gone())
+            if missing and not await server.arrivals(until):
+                return
+
+    async def wait_for_weights(self, count: int) -> None:
+        """With secure aggregation, wait until so many clients have reported their numbers of samples.
+
+        A sum needs these clients anyway, and the unit of its weights has to be chosen before its first request.
+
+        Raises:
+            NoClientsLeft: if none connects for `patience` seconds.
+        """
+        server = self._server
+        while self._secure is not None and len(self._reported) < count:
+            server.present()  # which `arrivals` compares with
+            self._reported = {client for client in range(server.size) if server.facts(client)}
+            if len(self._reported) < count and not await server.arrivals(server.now() + self.settings.patience):
+                raise self.no_clients_left(self._round)
+
     def candidates(self, excluded: Collection[int]) -> list[int]:
         """Return the clients that could be selected now, ascending, without some."""
+        found, secure = self._eligible(excluded), self._secure
+        return found if secure is None else [client for client in found if secure.unit.fits(self._round, client)]
+
+    def require_unit(self, excluded: Collection[int]) -> None:
+        """End an attempt at a round that has no candidates left, if clients only wait for a larger unit of weights.
+
+        Args:
+            excluded: as for `candidates`.
+
+        Raises:
+            UnitTooSmall: if so.
+        """
+        if (secure := self._secure) is not None:
+            for client in self._eligible(excluded):
+                if not secure.unit.fits(self._round, client):
+                    raise UnitTooSmall(f"client {client} has too many samples for the secure sum of this round")
+
+    def _eligible(self, excluded: Collection[int]) -> list[int]:
         found = self._affordable([client for client in self._server.present() if client not in excluded], self._replies)
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
@@ -151,15 +205,19 @@ class ClientManager:
 
     def request(self, round: int) -> Request:
         """Return the request of a round: the encoded broadcast, and the factor of the learning rate."""
-        factor = self.settings.learning_rate(round, self._server.size)
+        self._round, factor = round, self.settings.learning_rate(round, self._server.size)
         return Request(round, self.model.broadcast(round), {} if factor == 1 else {"factor": factor})
 
-    def protected(self, request: Request) -> Request:
+    def protected(self, request: Request, clients: Collection[int] = ()) -> Request:
         """Return a request with what its clients need to protect their updates, if there is secure aggregation."""
         if self._secure is None:
             return request
-        request = self._secure.request(request)
-        return replace(request, numbers={**request.numbers, ATTEMPT: float(self._anew)}) if self._anew else request
+        request, attempt = self._secure.request(request, clients), self._attempt(request.round)
+        return replace(request, numbers={**request.numbers, ATTEMPT: float(attempt)}) if attempt else request
+
+    def _attempt(self, round: int) -> int:
+        """Return how often a round has begun anew."""
+        return self._anew[1] if self._anew[0] == round else 0
 
     async def reply(self, until: float) -> Reply | ClientFailure | None:
         """Wait for the next reply to a training request; see `Server.reply`."""
@@ -171,6 +229,7 @@ class ClientManager:
         Raises:
             NotRecoverable: if clients are missing that hold keys.
         """
+        self._round = round
         if self._secure is not None and not self._secure.per_round:
             await self._secure.prepare(round, self._server.present())
 
@@ -193,16 +252,23 @@ class ClientManager:
         assert self._secure is not None
         return sorted(await self._secure.prepare(round, clients))
 
-    def begin_anew(self, round: int, error: NotRecoverable) -> None:
-        """Discard the requests and replies of a round for which too few clients were prepared.
+    def begin_anew(self, round: int, error: NotRecoverable, late: Sequence[Reply] = ()) -> None:
+        """Discard the requests and replies of a round whose clients were too few, or whose unit was too small.
+
+        Args:
+            late: accepted replies to earlier rounds, which are discarded, too.
 
         Raises:
             NotRecoverable: if another attempt would not help.
         """
-        self._anew += 1
-        if not self.prepares_rounds or self._in_vain():
+        if self._secure is None or not (self.prepares_rounds or isinstance(error, UnitTooSmall)) or self._in_vain():
             raise error
+        self._anew = round, self._attempt(round) + 1
+        self._server.note(ATTEMPT, json.dumps(self._anew))  # a request must differ from those of earlier attempts
+        for reply in late:
+            self._server.refuse(reply, f"round {round + 1} begins anew: {error.problem}")
         self._server.forget(round)
+        self._secure.unit.reset()
 
     def _in_vain(self) -> bool:
         """Count a failed attempt at secure aggregation; return whether another one would not help.
@@ -236,14 +302,18 @@ class ClientManager:
             self._accounts.used(round, [reply.client for reply in replies])
         if self._secure is None:
             return None
-        self._anew = 0
         try:
             revealed = await self._secure.reveal(round, replies, discounts)
-        except NotRecoverable:  # some clients may have revealed a part of the sum, and must not reveal another one
+        except NotRecoverable as error:  # some may have revealed a part of the sum, and must not reveal another one
             if self._in_vain():
                 raise
+            for reply in replies:
+                self._server.leave_out(reply, f"the round is lost: {error.problem}")
             return None
         self._vain = 0
+        for reply in replies:
+            if reply.client in revealed.invalid:
+                self._server.leave_out(reply, revealed.invalid[reply.client])
         for client, why in revealed.invalid.items():
             self.excluded.add(client)
             self.client_failed(ClientFailure(client, round, why, malicious=True))
@@ -251,8 +321,10 @@ class ClientManager:
 
     def send(self, clients: Sequence[int], request: Request) -> None:
         """Send a request to clients; a slow one receives the number of steps that it can do before the deadline."""
+        if not clients:
+            return
         self.charge(clients, request.round)
-        request = self.protected(request)
+        request = self.protected(request, clients)
         limits = {client: self._step_limit(client) for client in clients}
         for client in clients:
             self.model.learn("since", client, self._server.now())
@@ -298,6 +370,9 @@ class ClientManager:
         error = self.model.validate(reply)
         if error is not None:
             self._server.refuse(reply, error, malicious=True)
+            return False
+        if self._secure is not None and (error := self._secure.unit.find_problem(self._round, reply)) is not None:
+            self._server.refuse(reply, error)
             return False
         try:
             forgery = None if self._audits is None else self._audits.find_forgery(reply)

@@ -80,6 +80,11 @@ class BestModel:
             self.parameters, self.value, self.round, self.since = parameters.clone(), value, round, 0
             return False
         self.since += 1
+        return self.has_ended
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether there was no better measure for long enough."""
         return 0 < self.settings.patience <= self.since
 
     def state(self) -> Tree:

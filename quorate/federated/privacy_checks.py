@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
@@ -11,7 +12,8 @@ from quorate.core.errors import RecipeError
 from quorate.core.registry import name_of
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.algorithms import Algorithm
+from quorate.federated.private_updates import equal_weights, privacy_of
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.secure_aggregation import MAX_WEIGHT, SecureAggregation
@@ -37,8 +39,23 @@ def _typed(protocol: SecureAggregation, hint: str | None, numbers: tuple[int, in
     return f"secure_aggregation = {{{table}}} in [privacy]"
 
 
+def _check_weights(exchange: Exchange, algorithm: Algorithm) -> None:
+    """Refuse an algorithm whose weights can't be known from the clients' numbers of samples before they train."""
+    others = ("steps", "loss", *algorithm.tells())
+    numbers = [dict.fromkeys(others, value) | {"samples": samples} for samples, value in ((10.0, 7.0), (300.0, 2.0))]
+    together = equal_weights(exchange, algorithm.weights(numbers))
+    before = [each | dict.fromkeys(others, 1.0) | {"loss": 0.0} for each in numbers]
+    alone = [equal_weights(exchange, algorithm.weights([each]))[0] for each in before]
+    if not all(map(math.isclose, together, alone)):
+        raise RecipeError(
+            f"the weight of a reply in `{type(algorithm).__name__}` depends on more than its own number of samples,"
+            " but secure aggregation has to know all weights before clients train",
+            'let `weights` use each reply\'s "samples" only, or secure_aggregation = false in [privacy]',
+        )
+
+
 def check_privacy(
-    exchange: Exchange | None, settings: RoundSettings, size: int, cohort: int, late: bool = False
+    exchange: Exchange | None, settings: RoundSettings, size: int, cohort: int, late: bool = False, key: str = "cohort"
 ) -> int:
     """Refuse a round that can't be protected as the recipe says.
 
@@ -46,6 +63,7 @@ def check_privacy(
         size: number of clients.
         cohort: updates in a sum.
         late: a sum may hold updates of earlier rounds.
+        key: the name of `cohort` in the recipe.
 
     Returns:
         The number of updates that a sum needs; 0 without secure aggregation.
@@ -58,15 +76,15 @@ def check_privacy(
         return 0
     protocol, least = privacy.protocol, privacy.settings.min_clients
     if cohort < least:
-        raise RecipeError(
-            f"a sum of {cohort} updates would reveal them, and `min_clients` is {least}",
-            f"at least {least} clients in a round, or a smaller `min_clients` in [privacy]",
-        )
+        more = f"`{key} = {least}` in [program]" + (f" and `workers = {least}`" if size < least else "")
+        fewer = f", or `min_clients = {cohort}` in [privacy]" if cohort > 1 else ""
+        raise RecipeError(f"a sum of {cohort} updates would reveal them, and `min_clients` is {least}", more + fewer)
     try:
         protocol.check(size, cohort, least)
     except RecipeError as error:
         raise RecipeError(error.problem, _typed(protocol, error.hint, (size, cohort, least))) from error
     FixedPoint(privacy.settings.bits, 1.0, size * MAX_WEIGHT if late else cohort)
+    _check_weights(exchange, settings.algorithm)
     if settings.audits:
         raise RecipeError("`audits` recompute single updates, which secure aggregation hides", "audits = 0")
     selection = getattr(settings.selection, "func", settings.selection)

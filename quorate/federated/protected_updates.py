@@ -1,8 +1,8 @@
 """Protected updates: a client's encoded updates as integers, of which the server can read a weighted sum only.
 
-Each client multiplies its update by its weight, relative to the largest client that the server knows. Its training loss
-is part of the sum, too. So are the changes of running statistics, which have the scale of the data: they are encoded
-with as many digits as it takes.
+Each client multiplies its update by its weight, relative to a unit that the server announces (`weight_unit.py`). Its
+training loss is part of the sum, too. So are the changes of running statistics, which have the scale of the data: they
+are encoded with as many digits as it takes.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ NAME, WEIGHT = "protected", "weight"
 TERMS, UNIT, ATTEMPT, BUFFER_WORDS = "terms", "weight_unit", "attempt", "buffer_words"
 """Numbers of a training request: the largest number of updates in the sum, times their largest weight; the weight that
 counts as 1; if the round has begun anew, how often; and, if there are running statistics, the words for each."""
+LOSS_TOO_LARGE, MEASURE_TOO_LARGE = "loss_out_of_range", "measure_out_of_range"
+"""Numbers of a reply, 1, if the client's training loss, or its measure of the model, does not fit into the sum."""
 _LOSS_LIMIT = 1e4
 
 
@@ -156,6 +158,10 @@ class ProtectedUpdates:
     def unit(self, samples: float) -> float:
         """Return the weight of a client with so many samples."""
         numbers = dict.fromkeys(self.algorithm.tells(), 1.0) | {"samples": samples, "steps": 1.0, "loss": 0.0}
+        return self.weight(numbers)
+
+    def weight(self, numbers: Mapping[str, float]) -> float:
+        """Return the weight of a reply with these numbers."""
         return equal_weights(self.uplink, self.algorithm.weights([numbers]))[0]
 
     def protect(
@@ -168,7 +174,7 @@ class ProtectedUpdates:
             numbers: of its reply, with its loss.
 
         Raises:
-            QuorateError: if an entry is out of range, or the request would not protect the updates.
+            QuorateError: if an entry or the weight is out of range, or the request would not protect the updates.
         """
         if self.has_buffers and request.numbers.get(BUFFER_WORDS) != MultiplePrecision.words:
             raise RunError(
@@ -176,9 +182,8 @@ class ProtectedUpdates:
                 "install the same version on server and clients",
             )
         entries, losses = self.encodings(int(request.numbers[TERMS]))
-        (own_weight,) = equal_weights(self.uplink, self.algorithm.weights([numbers]))
-        unit, generator = request.numbers[UNIT], None
-        weight = min(1.0, own_weight / unit) if unit > 0 else 1.0
+        weight = self._relative_weight(numbers, request)
+        generator = None
         if entries.bits < 32:
             generator = self.training.rand.fold("rounding", request.round, own.number).generator()
         flat, buffers = self._separated(messages)
@@ -191,7 +196,24 @@ class ProtectedUpdates:
             add_part_of_noise(words[0], entries.levels / entries.limit, self.uplink, own.number, request.round)
         protected = self.protocol.protect(words, {name: request.tensors[name] for name in self.announcement}, own)
         told = {name: value for name, value in numbers.items() if name != MEASURE}
+        flags = zip((LOSS_TOO_LARGE, MEASURE_TOO_LARGE), summed, strict=False)
+        told |= {name: 1.0 for name, value in flags if abs(value) > _LOSS_LIMIT}
         return {NAME: protected}, {**told, "loss": 0.0, WEIGHT: weight}
+
+    def _relative_weight(self, numbers: Mapping[str, float], request: Request) -> float:
+        """Return a client's weight in the sum, in [0, 1].
+
+        Raises:
+            Refused: if it exceeds the request's unit.
+        """
+        weight, unit = self.weight(numbers), request.numbers[UNIT]
+        if not (unit > 0 and weight <= unit):
+            raise Refused(
+                f"this client has the weight {weight:g}, but the secure sum of round {request.round + 1} has room for"
+                f" {unit:g}: it takes part in a later round",
+                "if the server runs quorate 0.3, update it",
+            )
+        return weight / unit
 
     def _separated(self, messages: Mapping[str, Message]) -> tuple[Tensor, Tensor]:
         """Return all entries of encoded updates but the running statistics, and these."""

@@ -4,7 +4,8 @@ Keys:
     round: from 1, as steps.
     clock_seconds: time on the run's clock at the end of the round.
     asked: the selected clients.
-    accepted: those whose reply was accepted.
+    accepted: those whose reply was accepted, and used.
+    unused: if there are any, those whose reply was accepted, but could not be part of the secure sum: `client`, `why`.
     refused: those whose reply was rejected: `client`, `why`, `hostile`, true for a message that no correct client
         sends, and `final`, true if the client was excluded from the rest of the run.
     gone: those that disconnected or failed: `client`, `why`, `hostile`.
@@ -54,7 +55,27 @@ class RoundLog:
         self._late: list[int] = []
         self._refused: list[dict[str, Any]] = []
         self._failed: list[dict[str, Any]] = []
+        self._unused: list[dict[str, Any]] = []
         self._up = self._down = 0
+
+    def events(self) -> dict[str, Any]:
+        """Return what has happened since the last line, with the keys of a line."""
+        return {
+            "asked": sorted(self._asked),
+            "accepted": sorted(self._accepted),
+            **({"unused": self._unused} if self._unused else {}),
+            "refused": self._refused,
+            "gone": self._failed,
+            "late": sorted(self._late),
+            "bytes_up": self._up,
+            "bytes_down": self._down,
+        }
+
+    def load_events(self, events: Mapping[str, Any]) -> None:
+        """Continue from what `events` has returned before a crash."""
+        self._asked, self._accepted, self._late = (list(events[key]) for key in ("asked", "accepted", "late"))
+        self._unused, self._refused, self._failed = (list(events.get(key, ())) for key in ("unused", "refused", "gone"))
+        self._up, self._down = events["bytes_up"], events["bytes_down"]
 
     def asked(self, clients: Sequence[int], size: int, kind: str = "train") -> None:
         """Record that clients were selected, and received so many bytes each.
@@ -72,6 +93,12 @@ class RoundLog:
     def accepted(self, client: int) -> None:
         """Record that a client's reply was accepted."""
         self._accepted.append(client)
+
+    def left_out(self, client: int, why: str) -> None:
+        """Record that a client's accepted reply is not part of the model."""
+        if client in self._accepted:  # a reply that arrives during a sum is accepted in the line before
+            self._accepted.remove(client)
+        self._unused.append({"client": client, "why": why})
 
     def begun_anew(self) -> None:
         """Record that the replies so far do not count, because the round has begun anew."""
@@ -112,17 +139,7 @@ class RoundLog:
         """
         if self._publish is not None and state is not None:
             self._publish(round, leaf(state, "parameters"), used, weights)
-        line = {
-            "round": round,
-            "clock_seconds": clock,
-            "asked": sorted(self._asked),
-            "accepted": sorted(self._accepted),
-            "refused": self._refused,
-            "gone": self._failed,
-            "late": sorted(self._late),
-            "bytes_up": self._up,
-            "bytes_down": self._down,
-        }
+        line = {"round": round, "clock_seconds": clock, **self.events()}
         if self._path is not None:
             append_line(self._path, to_json(line))
         self._begin()

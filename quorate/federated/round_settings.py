@@ -61,7 +61,7 @@ class RoundSettings:
         held_out: share of each client's samples that is excluded from training, and used to test the client's model.
         downlink: codec of the model that the server sends to its clients.
         gathering: seconds that the first round waits for enough clients, from when the first one is present; so does
-            any round in which no client was present.
+            any round in which no client was present. A restarted server waits as long for the clients that it knew.
         patience: seconds without any client, or any reply, after which the run ends with an error.
         audits: expected number of replies of a round that the server recomputes; a client whose reply was forged is
             excluded from the run.

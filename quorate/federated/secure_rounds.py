@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -15,7 +15,15 @@ from quorate.core.messages import Message, Ragged
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.client import uplink_context
 from quorate.federated.participants import IDENTITY, identity_fact
-from quorate.federated.protected_updates import NAME, UNIT, WEIGHT, ProtectedUpdates, Revealed
+from quorate.federated.protected_updates import (
+    LOSS_TOO_LARGE,
+    MEASURE_TOO_LARGE,
+    NAME,
+    WEIGHT,
+    ProtectedUpdates,
+    Revealed,
+)
+from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import (
     KINDS,
     MAX_WEIGHT,
@@ -35,6 +43,7 @@ _ANNOUNCEMENT = "announcement"  # of the protocol, as clients remember it
 _MEMBERS = "members"  # the keys of clients
 _SUM = "sum"  # what the server has asked key holders to reveal, as it is found after a crash
 _REASONS = 3  # that an error message lists
+_LEAST_LEVELS = {8: 1, 16: 1, 32: 2**10}  # of a weighted mean, by bits; stochastic rounding needs fewer
 
 
 class SecureRounds:
@@ -61,6 +70,7 @@ class SecureRounds:
         self._server, self._protected, self._patience = server, protected, patience
         self._weight = MAX_WEIGHT if discounted else 1
         self._terms = most * self._weight
+        self.unit = WeightUnit(server, protected, discounted)
         self._accept, self._settled = accept, dict[tuple[int, int], bool]()
         self._stash: deque[Reply | ClientFailure] = deque()
         self._announcement: Mapping[str, Message] = {}
@@ -167,23 +177,16 @@ class SecureRounds:
         """Return whether a reply was accepted, if that was decided before the program received it."""
         return self._settled.pop((reply.client, reply.round), None)
 
-    def request(self, request: Request) -> Request:
-        """Return a training request with what clients need to protect their updates; the same one for a round."""
+    def request(self, request: Request, clients: Collection[int] = ()) -> Request:
+        """Return a training request with what clients need to protect their updates; the same one for a round.
+
+        Args:
+            clients: those that receive it.
+        """
         if self._last is None or self._last[0] is not request.tensors:
             self._last = request.tensors, {**request.tensors, **self._announcement}
-        numbers = {**request.numbers, **self._protected.numbers(self._terms, self._unit(request.round))}
+        numbers = {**request.numbers, **self._protected.numbers(self._terms, self.unit.fix(request.round, clients))}
         return Request(request.round, self._last[1], numbers, request.kind)
-
-    def _unit(self, round: int) -> float:
-        """Return the weight that counts as 1 in a round, the same after a crash: a power of two above all weights."""
-        noted = json.loads(self._server.noted(UNIT) or "{}")
-        if noted.get("round") == round:
-            return float(noted["unit"])
-        samples = [self._server.facts(client).get("samples", 0.0) for client in range(self._server.size)]
-        largest = self._protected.unit(max(1.0, *samples))
-        unit = 2.0 ** math.ceil(math.log2(largest)) if largest > 0 else 1.0
-        self._server.note(UNIT, json.dumps({"round": round, "unit": unit}))
-        return unit
 
     def interrupted(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
         """Return the replies whose sum was being revealed when the server crashed; None if none was."""
@@ -209,24 +212,20 @@ class SecureRounds:
             discounts: factors of their weights, in (0, 1]; rounded to multiples of 1 / MAX_WEIGHT.
 
         Raises:
-            NotRecoverable: if too few clients reply.
+            NotRecoverable: if too few clients reply, or their weights don't fit the sum's range.
         """
         self._last = None  # the broadcast, before the sum needs memory
         protected, server, most = self._protected, self._server, self._weight
         weights = [max(1, math.floor(most * each + 0.5)) for each in discounts or [1.0] * len(replies)]
         server.note(_SUM, json.dumps({"round": round, "uploads": [[each.client, each.round] for each in replies]}))
-        invalid: dict[int, str] = {}
+        invalid = {each.client: why for each in replies if (why := self.unit.find_problem(round, each)) is not None}
         while True:
-            uploads = [
-                Upload(reply.client, reply.round, weight, partial(reply.message, NAME))
-                for reply, weight in zip(replies, weights, strict=True)
-                if reply.client not in invalid
+            valid = [
+                (each, weight) for each, weight in zip(replies, weights, strict=True) if each.client not in invalid
             ]
-            if len(uploads) < protected.settings.min_clients:
-                why = f": {InvalidUploads(invalid).problem}" if invalid else ""
-                raise NotRecoverable(
-                    f"{len(uploads)} updates can be used, but `min_clients` is {protected.settings.min_clients}{why}"
-                )
+            self._require_enough(len(valid), invalid)
+            self._require_range(valid)
+            uploads = [Upload(each.client, each.round, weight, partial(each.message, NAME)) for each, weight in valid]
             try:
                 total = await self._run(protected.protocol.recover(uploads, protected.words, server.size), round)
                 break
@@ -241,7 +240,34 @@ class SecureRounds:
             self._terms,
             lambda name: uplink_context(protected.training, server.size, name, first.client, first.round),
         )
+        flagged = {name for reply, _ in valid for name in reply.numbers}
+        loss = math.nan if LOSS_TOO_LARGE in flagged else loss
+        measure = math.nan if MEASURE_TOO_LARGE in flagged else measure
         return Revealed(updates, loss, measure, counts, most * sum(own), invalid)
+
+    def _require_enough(self, count: int, invalid: Mapping[int, str]) -> None:
+        """Refuse a sum of fewer updates than `min_clients`."""
+        least = self._protected.settings.min_clients
+        if count < least:
+            why = f": {InvalidUploads(invalid).problem}" if invalid else ""
+            raise NotRecoverable(
+                f"{count} updates can be used, but `min_clients` is {least}{why}",
+                f"start more clients, or begin anew with `min_clients = {max(2, count)}` in [privacy] for all",
+            )
+
+    def _require_range(self, replies: Sequence[tuple[Reply, int]]) -> None:
+        """Refuse a sum of replies, with their integer weights, that could overflow, or that rounding would distort."""
+        total = sum(weight * reply.numbers[WEIGHT] for reply, weight in replies)
+        entries, _ = self._protected.encodings(self._terms)
+        synchronous = 'name = "federated" and late = "drop" in [program]'
+        if total > self._terms:
+            raise NotRecoverable(f"the weights of {len(replies)} updates are too large for one secure sum", synchronous)
+        if total * entries.levels < _LEAST_LEVELS[entries.bits]:
+            raise NotRecoverable(
+                f"the clients of this sum have so few samples, compared with the largest client, that their mean would"
+                f" be rounded to multiples of {entries.limit / (total * entries.levels):.2g}",
+                synchronous if entries.bits == 32 else "bits = 32 in [privacy]",
+            )
 
     def _explained(self, problem: str) -> str:
         last = "; ".join(self._reasons[-_REASONS:])

@@ -27,7 +27,14 @@ from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
 from quorate.federated.private_mean import private_mean
 from quorate.federated.private_updates import equal_weights, hides_losses, privacy_of
-from quorate.federated.protected_updates import NAME, WEIGHT, Revealed, protected_updates
+from quorate.federated.protected_updates import (
+    LOSS_TOO_LARGE,
+    MEASURE_TOO_LARGE,
+    NAME,
+    WEIGHT,
+    Revealed,
+    protected_updates,
+)
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.training import Training
 
@@ -281,7 +288,11 @@ class ServerModel:
         loss = sum(weight * each["loss"] for weight, each in zip(weights, numbers, strict=True))
         loss = loss if revealed is None else revealed.loss
         loss = math.nan if hides_losses(privacy_of(self._uplink)) else loss
-        metrics = {"clients": float(len(replies)), "step_norm": float(pseudo_gradient.norm()), **noted}
+        left_out = 0 if revealed is None else sum(reply.client in revealed.invalid for reply in replies)
+        metrics = {"clients": float(len(replies) - left_out), "step_norm": float(pseudo_gradient.norm()), **noted}
+        for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
+            if count := sum(name in each for each in numbers):
+                metrics[name] = float(count)
         known = [norm for norm in norms if norm < math.inf]  # not of replies that were accepted before a crash
         return loss, metrics | ({"client_norm": sum(known) / len(known)} if known else {})
 

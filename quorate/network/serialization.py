@@ -19,6 +19,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from quorate.core.errors import RunError
+from quorate.core.files import sync_folder as sync_folder
 from quorate.core.messages import Message, Ragged
 from quorate.core.trees import Tree, leaves, nest
 from quorate.network.frames import Spec
@@ -249,14 +250,5 @@ def sync_file(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fdatasync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def sync_folder(folder: Path) -> None:
-    """Wait until a folder's entries are on the disk."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
     finally:
         os.close(descriptor)

@@ -21,7 +21,7 @@ from quorate.core.trees import leaf
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.audits import check_audits, planned_audits
-from quorate.federated.client_manager import ClientManager, require_averaging
+from quorate.federated.client_manager import ClientManager, UnitTooSmall, require_averaging
 from quorate.federated.differential_privacy_checks import check_differential_privacy
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.round_settings import RoundSettings, with_round_settings
@@ -44,7 +44,7 @@ def _plan(
     **_: object,
 ) -> Plan:
     check_audits(settings, exchange)
-    check_privacy(exchange, settings, size, buffer, late=True)
+    check_privacy(exchange, settings, size, buffer, late=True, key="buffer")
     private = check_differential_privacy(exchange, settings, late=True)
     require_averaging(settings.algorithm, "`fed_buff` aggregates replies of any rounds")
     for name, value in (("concurrency", concurrency), ("buffer", buffer)):
@@ -168,7 +168,8 @@ class _Buffer:
             if self.busy.get(reply.client) == reply.round:
                 del self.busy[reply.client]
         self._clients.charge(sorted(self.busy), version, resumed=True)
-        server.ask(sorted(self.busy), self._clients.protected(request))
+        if self.busy:
+            server.ask(sorted(self.busy), self._clients.protected(request))
         self._received = set(server.asked(version))
         self.busy |= dict.fromkeys(self._received & self.busy.keys(), version)
 
@@ -179,6 +180,8 @@ class _Buffer:
             NoClientsLeft: if no client is left that could reply.
         """
         server, settings, version = self._server, self._clients.settings, request.round
+        if not (self.busy or self._replies):
+            await self._clients.wait_for_weights(self._least)
         until = server.now() + settings.deadline
         ready = server.now() + (settings.gathering if version == 0 else 0.0)
         gives_up = math.inf
@@ -192,12 +195,22 @@ class _Buffer:
                 gives_up = math.inf
             elif len(self._replies) >= self._least:
                 break  # all clients that are present have replied to this very version
-            else:
+            elif not self._begin_anew_if_needed(version):
                 gives_up = min(gives_up, max(ready, server.now()) + settings.patience)
                 if not await server.arrivals(ready if server.now() < ready else gives_up) and server.now() >= gives_up:
                     raise self._clients.no_clients_left(version)
         replies, self._replies, self._received, self._complete = self._replies, [], set(), False
         return sorted(replies, key=lambda reply: (reply.client, reply.round))
+
+    def _begin_anew_if_needed(self, version: int) -> bool:
+        """Empty the buffer if only clients can fill it that are too heavy for its secure sum; return whether so."""
+        try:
+            self._clients.require_unit(self._received)
+        except UnitTooSmall as error:
+            self._clients.begin_anew(version, error, [reply for reply in self._replies if reply.round < version])
+            self._replies, self._received = [], set()
+            return True
+        return False
 
     def _select(self, request: Request, ready: float) -> int:
         """Let further clients train; before `ready`, only if there are enough for all vacancies.

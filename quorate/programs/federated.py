@@ -137,6 +137,8 @@ async def federated(
     loss = 0.0
     with suppress(BudgetSpent):  # then the result is the model after the last complete round
         for number in range(start, settings.rounds):
+            if best.has_ended:
+                break
             round = Round(server, clients, policy, clients.request(number))
             if number == start:
                 round.resume()
@@ -146,7 +148,7 @@ async def federated(
                     break
                 except NotRecoverable as error:
                     server.release(sorted(round.pending), number)
-                    clients.begin_anew(number, error)
+                    clients.begin_anew(number, error, round.late)
                     round = Round(server, clients, policy, round.request)
             clients.missed_deadline(sorted(round.pending))
             if late == "drop":
@@ -155,20 +157,18 @@ async def federated(
             discounts, delayed = [settings.staleness_weight(number - reply.round) for reply in replies], len(round.late)
             del round  # and with it the broadcast, before the update needs memory
             revealed = await clients.reveal(number, replies, discounts if delayed else None)
-            ends = False
             if revealed is None and clients.is_secure:
                 metrics = {"clients": 0.0}  # the round is lost: the model stays as it was
             else:
                 measure = model.measured(replies, revealed)
-                ends = best.measured(number, measure, model.parameters)
+                best.measured(number, measure, model.parameters)
                 loss, metrics = model.update(replies, discounts if delayed else None, revealed=revealed)
                 metrics |= {} if math.isnan(measure) else {METRIC.format(best.settings.metric): measure}
             metrics |= {"late": float(delayed), **clients.audited()}
             state = {**model.state(), _BEST: best.state()}
             server.commit(number + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, state  # before the next ones need memory
-            if ends:
-                break
+    await clients.wait_for_return()  # for the final evaluation, if no round was left after a restart
     return model.parameters if best.parameters is None else best.parameters
 
 
@@ -278,6 +278,9 @@ class Round:
         if self.closed:
             raise NotRecoverable(f"{len(self.replies)} clients have replied, but {self.policy.quorum} are needed")
         server, missing = self.server, self.policy.cohort - len(self.replies)
+        if not self.attempts:
+            await self.clients.wait_for_return()
+            await self.clients.wait_for_weights(self.policy.quorum)
         until, ready = server.now() + self.clients.settings.patience, math.inf
         exhausted = {client for client, attempts in self.attempts.items() if attempts >= _ATTEMPTS}
         gathering = self.number == 0 and not self.attempts
@@ -295,6 +298,8 @@ class Round:
             gathering = True
             if not candidates and self.pending:
                 return False
+            if not candidates:
+                self.clients.require_unit(self.settled | exhausted)
             if not await server.arrivals(ready if candidates else until) and not candidates:
                 raise self.clients.no_clients_left(self.number)
         count = math.ceil(missing * (1 + self.policy.over_selection))

@@ -13,8 +13,9 @@ from quorate.core.settings import EarlyStoppingSettings
 from quorate.federated import client_measures
 from quorate.federated.client_measures import BestModel
 from quorate.runs import run_folder
+from quorate.runs.federation.rounds import Rounds
 from quorate.runs.recipe.recipe import parse
-from quorate.runs.run import simulate
+from quorate.runs.run import resume, simulate
 
 RECIPE = """
 workers = 4
@@ -87,6 +88,19 @@ def test_the_best_model_survives_a_checkpoint():
     again.load(best.state())
     assert again.measured(3, 0.6, torch.tensor([4.0]))
     assert (again.parameters.tolist(), again.round, again.value) == ([2.0], 1, 0.5)
+
+
+@pytest.mark.integration
+def test_a_training_that_is_resumed_after_its_last_round_does_no_further_one(tmp_path, monkeypatch):
+    def crash(*arguments):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Rounds, "end", crash)
+        with pytest.raises(KeyboardInterrupt):
+            run(tmp_path, lr=1e-9, more="checkpoint = 1\n")
+    resume(tmp_path / "run0")
+    assert len((tmp_path / "run0" / "rounds.jsonl").read_text().splitlines()) == 4
 
 
 def test_noise_is_not_undone_by_measures_without_noise(tmp_path):

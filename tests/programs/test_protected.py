@@ -12,10 +12,13 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import RecipeError, RunError
+from quorate.core.jsonl import read_lines
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.round_log import read_rounds
 from quorate.federated.server_model import ServerModel
+from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import NotRecoverable
+from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task
@@ -179,3 +182,46 @@ def test_updates_out_of_range_end_the_run_with_what_to_change(tmp_path):
     with pytest.raises((RunError, NotRecoverable), match=r"encodes up to 0\.001") as error:
         run(tmp_path / "run", privacy={"value_range": 0.001}, program={"patience": 5.0, "gathering": 1.0})
     assert "value_range" in str(error.value)
+
+
+def test_too_few_clients_in_a_round_are_refused_with_what_to_type():
+    with pytest.raises(RecipeError) as error:
+        recipe(program={"cohort": 2})
+    assert error.value.hint == "`cohort = 3` in [program], or `min_clients = 2` in [privacy]"
+
+
+def prices():
+    """Return a task whose squared error is about a million."""
+    data = Data(torch.ones(60, 1), torch.full((60, 1), 1000.0))
+    return Task(lambda: nn.Linear(1, 1), functional.mse_loss, data, data)
+
+
+def test_a_loss_beyond_the_range_of_the_sum_is_reported_as_unknown(tmp_path):
+    whole = WHOLE | {"task": {"name": "tests.programs.test_protected:prices"}, "partition": {"name": "iid"}}
+    whole |= {"optimizer": {"name": "sgd", "lr": 1e-4}, "program": WHOLE["program"] | {"rounds": 1}}
+    runs.simulate(resolve(whole, "prices", Path()), 6, tmp_path / "run")
+    (line,) = read_lines(tmp_path / "run" / "metrics.jsonl")
+    assert (line["train_loss"], line["loss_out_of_range"]) == (None, 4)
+
+
+def test_a_round_whose_sum_is_lost_is_not_logged_as_accepted(tmp_path, monkeypatch):
+    recover = KeyHolders.recover
+
+    def fail_in_round_2(protocol, uploads, words, size):
+        if uploads[0].round == 1:
+            raise NotRecoverable("2 of 5 key holders reply")
+        return (yield from recover(protocol, uploads, words, size))
+
+    monkeypatch.setattr(KeyHolders, "recover", fail_in_round_2)
+    run(tmp_path / "run", program={"rounds": 3})
+    lines = read_rounds(tmp_path / "run")
+    assert [(len(line["accepted"]), "unused" in line) for line in lines] == [(4, False), (0, True), (4, False)]
+    why = "the round is lost: 2 of 5 key holders reply"
+    assert lines[1]["unused"] == [{"client": client, "why": why} for client in lines[1]["asked"]]
+
+
+def test_a_sum_whose_weights_would_round_to_nothing_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(WeightUnit, "_choose", lambda unit, selected: 2.0**30)
+    program = {"name": "fed_buff", "rounds": 9, "concurrency": 5, "buffer": 3, "batch": 20}
+    with pytest.raises(NotRecoverable, match="so few samples, compared with the largest client, that their mean"):
+        runs.simulate(resolve(WHOLE | {"program": program}, "protected", tmp_path), 6, tmp_path / "run")

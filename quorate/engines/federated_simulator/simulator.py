@@ -207,6 +207,9 @@ class FederationSimulator:
         if final:
             self._excluded.add(reply.client)
 
+    def leave_out(self, reply: Reply, why: str) -> None:
+        self._rounds.left_out(reply.client, why)
+
     def acknowledge(self, reply: Reply) -> None:
         del self._replies[reply.client, reply.round, reply.kind]
 

@@ -14,7 +14,7 @@ from quorate.core.jsonl import append_line
 from quorate.core.trees import Tree, flatten
 from quorate.engines.grpc.broadcast import ChunkCache
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.network.serialization import Blob, load_tree, save_blob, save_tree
+from quorate.network.serialization import Blob, load_tree, save_blob, save_tree, sync_file
 
 
 class ClientStore:
@@ -67,7 +67,11 @@ class ClientStore:
             replace_file(self._commitment, f"{commitment}\n".encode())
         save_blob(self.content, blob)
         replace_file(self._header, header.model_dump_json().encode())
-        save_tree(self._next_memory, next_memory, durable=bool(flatten(next_memory)))
+        durable = bool(flatten(next_memory))
+        if durable:  # a damaged reply is dropped with its memory, though the server may have accepted it
+            sync_file(self.content)
+            sync_file(self._header)
+        save_tree(self._next_memory, next_memory, durable=durable)
 
     def reply(self) -> ReplyHeader | None:
         """Return the header of the stored reply, whose tensors are in the file `content`; None if there is no reply.

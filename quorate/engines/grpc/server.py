@@ -1,8 +1,8 @@
 """A federation across machines: a server that only listens, and clients that only dial out, over gRPC with mutual TLS.
 
 The server's program runs in a thread of its own, and waits there for what happens on the event loop, so that its
-computation never blocks the connections. An accepted reply is on the disk when the call returns, as is every earlier
-commit; a commit is written in the background.
+computation never blocks the connections. An accepted reply, and the result of a round, are on the disk when the call
+returns, and no request is sent before everything earlier is written.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import torch
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.errors import Stopped as Stopped
+from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.core.trees import Tree
@@ -277,6 +278,10 @@ class FederationServer(StoredRounds):
         stored.path.unlink(missing_ok=True)
         if final and (participant := self.participant(stored.registration)) is not None:
             self._exclude(participant, f"client {reply.client} is of the same volunteer: {why}")
+
+    def leave_out(self, reply: Reply, why: str) -> None:
+        super().leave_out(reply, why)
+        self._rules.log(Problem(f"round {self._done + 1}: the update of client {reply.client} is not used: {why}"))
 
     def _exclude(self, participant: int, why: str) -> None:
         """Exclude all clients of a participant that are not excluded yet, connected or not."""

@@ -1,9 +1,11 @@
 """The durable state of a federation's server, in its run's folder: a crash at any point costs no round.
 
 Facts are in SQLite, large tensors in files that it names. A file is on the disk before a transaction names it, and is
-deleted after another transaction has dropped the name. Commits are written in the background, and everything that is
-recorded after a commit is written after it. So a crash costs at most the end of a round whose replies are all stored,
-and nothing later is on the disk.
+deleted after another transaction has dropped the name.
+
+A round ends in two steps. `prepare` writes its result to the disk before anything is recorded or sent of it, so that a
+restarted server never computes a second result, with other noise. `commit` follows when the round is recorded; it is
+written in the background, and everything that is stored later, such as a request, waits for it.
 
 What belongs to a client is stored under its registration (`quorate.network.identity.client_registry`), so that the
 next client with the same number begins without it.
@@ -228,6 +230,23 @@ class ServerCheckpoint:
         return Checkpoint(self.round, self.state, {0: {}}, [self.facts])
 
 
+@dataclass(frozen=True)
+class PreparedCommit:
+    """The result of a round that a crash has kept from being committed.
+
+    Args:
+        round: rounds done with it.
+        state: the program's.
+        used: the replies that it includes.
+        records: what is to be recorded of the round, JSON.
+    """
+
+    round: int
+    state: Tree
+    used: Sequence[StoredReply]
+    records: Mapping[str, Any]
+
+
 class BackgroundWriter:
     """A thread that writes to the disk, in the order of the calls; these must come from one thread at a time.
 
@@ -324,8 +343,11 @@ class ServerStore:
                     f"`{folder / 'server.sqlite'}` can't be used: {error}", "put the run's folder on a local disk"
                 ) from error
             raise RunError(f"`{folder / 'server.sqlite'}` is damaged: {error}", _BACKUP) from error
+        sync_folder(folder)
+        sync_folder(folder.parent)
         self._writer = BackgroundWriter()
         self._state = self._state_file()
+        self._prepared = self._read_prepared()
         self._replied = {
             (int(client), int(round), str(kind))
             for client, round, kind in self._db.execute(
@@ -404,8 +426,13 @@ class ServerStore:
             if path.name not in named:
                 path.unlink()
         for path in self._folder.glob("state-*"):
-            if path.name != self._state:
+            if path.name not in (self._state, self._prepared.get("state")):
                 path.unlink()
+
+    def _read_prepared(self) -> dict[str, Any]:
+        """Return the fields of a prepared commit; {} if there is none, or a server of 0.3 has continued without it."""
+        fields: dict[str, Any] = json.loads(self._fact("prepared") or "{}")
+        return fields if fields and (self._folder / fields["state"]).exists() else {}
 
     def _state_file(self) -> str | None:
         commit = self._fact("commit")
@@ -429,11 +456,13 @@ class ServerStore:
         if commit is None:
             return None
         fields = json.loads(commit)
+        return ServerCheckpoint(fields["round"], self._load_state(fields["state"]), fields["facts"])
+
+    def _load_state(self, name: str) -> Tree:
         try:
-            state = load_tree(self._folder / fields["state"])
+            return load_tree(self._folder / name)
         except RunError as error:
             raise RunError(error.problem, _BACKUP) from error
-        return ServerCheckpoint(fields["round"], state, fields["facts"])
 
     def last_accepted(self) -> dict[int, str]:
         """Return the id of the last request of each client whose reply was accepted."""
@@ -491,17 +520,17 @@ class ServerStore:
         return sorted({number_and_predecessors(registration)[0] for (registration,) in rows})
 
     def add_requests(self, clients: Sequence[int], round: int, kind: str, id: str) -> list[int]:
-        """Record a request to clients, and return those of them that have not replied to it before."""
+        """Record a request to clients, and return those of them that have not replied to it before.
+
+        When this returns, everything that was stored before is written, so that the request may be sent.
+        """
         new = [client for client in clients if (self.registration(client), round, kind) not in self._replied]
         registrations = [self.registration(client) for client in new]
-
-        def write() -> None:
-            with self._without_sync():
-                for client in registrations:
-                    self._db.execute("UPDATE asked SET state = 'over' WHERE client = ? AND state = 'open'", (client,))
-                    self._db.execute("REPLACE INTO asked VALUES (?, ?, ?, ?, 'open')", (client, round, kind, id))
-
-        self._writer.write(write)
+        self.flush()
+        with self._without_sync():
+            for client in registrations:
+                self._db.execute("UPDATE asked SET state = 'over' WHERE client = ? AND state = 'open'", (client,))
+                self._db.execute("REPLACE INTO asked VALUES (?, ?, ?, ?, 'open')", (client, round, kind, id))
         return new
 
     def close_requests(self, clients: Iterable[int], round: int, kind: str | None, state: str) -> None:
@@ -561,26 +590,48 @@ class ServerStore:
             replies.append(StoredReply(client, round, kind, id, json.loads(numbers), sent, path, predecessors))
         return sorted(replies, key=lambda reply: (reply.round, reply.client))
 
+    def prepare(self, round: int, state: Tree, used: Sequence[StoredReply], records: Mapping[str, Any]) -> None:
+        """Keep the result of a round until its commit; it is on the disk when this returns. See `PreparedCommit`."""
+        self.flush()
+        name = f"state-{round:08d}-{token_hex(4)}.safetensors"
+        save_tree(self._folder / name, state)
+        keys = [[reply.registration, reply.round, reply.kind] for reply in used]
+        fields = {"round": round, "state": name, "used": keys, "records": dict(records)}
+        self._db.execute("REPLACE INTO facts VALUES ('prepared', ?)", (json.dumps(fields),))
+        self._prepared = fields
+
+    def prepared(self) -> PreparedCommit | None:
+        """Return the result of a round that is prepared, but not committed; None if there is none.
+
+        Raises:
+            RunError: if its file is damaged.
+        """
+        if not (fields := self._prepared):
+            return None
+        accepted = {(reply.registration, reply.round, reply.kind): reply for reply in self.accepted()}
+        used = [accepted[client, round, kind] for client, round, kind in fields["used"]]
+        return PreparedCommit(fields["round"], self._load_state(fields["state"]), used, fields["records"])
+
     def commit(self, round: int, state: Tree, used: Sequence[StoredReply], facts: Mapping[str, Any]) -> None:
         """Keep a state and drop the replies that it includes, in one transaction in the background; see `flush`.
 
-        The state's tensors may be changed after this returns.
+        The state is that of `prepare`, if that was called for the round. Its tensors may be changed after this returns.
         """
-        previous, name = self._state, f"state-{round:08d}-{token_hex(4)}.safetensors"
-        self._state = name
+        if self._prepared.get("round") != round:
+            self.prepare(round, state, used, {})
+        previous, name = self._state, self._prepared["state"]
+        self._state, self._prepared = name, {}
         last: dict[int, int] = {}
         for client, latest, _ in self._replied:
             last[client] = max(latest, last.get(client, round))
         self._replied = {key for key in self._replied if key[1] == last[key[0]]}
-        save_tree(self._folder / name, state, durable=False)
         fields = json.dumps({"round": round, "state": name, "facts": dict(facts)})
 
         def write() -> None:
-            sync_file(self._folder / name)
-            sync_folder(self._folder)
             self._db.execute("BEGIN")
             with self._db:
                 self._db.execute("REPLACE INTO facts VALUES ('commit', ?)", (fields,))
+                self._db.execute("DELETE FROM facts WHERE name = 'prepared'")
                 self._db.executemany(
                     "DELETE FROM replies WHERE client = ? AND round = ? AND kind = ?",
                     [(reply.registration, reply.round, reply.kind) for reply in used],

@@ -10,7 +10,7 @@ from typing import Any, cast
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines import Recorder
-from quorate.engines.grpc.server_storage import ServerStore, StoredReply
+from quorate.engines.grpc.server_storage import PreparedCommit, ServerStore, StoredReply
 from quorate.engines.trace import Trace
 from quorate.federated import Reply
 from quorate.federated.round_log import RoundLog
@@ -61,7 +61,14 @@ class StoredRounds:
         self._round_log.resumed(self._store.excluded())
         for reply in self._store.accepted():
             self._round_log.accepted(reply.client)
+        if (prepared := self._store.prepared()) is not None:
+            self._round_log.load_events(prepared.records["events"])
+            state = prepared.state
+            self._record_and_commit(prepared, self.end_round(prepared.used))
         return self._done, state
+
+    def leave_out(self, reply: Reply, why: str) -> None:
+        self._round_log.left_out(reply.client, why)
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
         """Forget what a round needed, and return further facts to store with it."""
@@ -76,10 +83,25 @@ class StoredRounds:
         metrics: Mapping[str, float] | None = None,
         weights: Sequence[float] | None = None,
     ) -> None:
-        clock, more = self.now(), self.end_round(used)
+        more, stored = self.end_round(used), [cast(StoredReply, reply) for reply in used]
+        records = {
+            "loss": float(loss),
+            "metrics": {name: float(value) for name, value in (metrics or {}).items()},
+            "weights": None if weights is None else [float(weight) for weight in weights],
+            "events": self._round_log.events(),
+        }
+        self._store.prepare(round, state, stored, records)  # first: metrics and commitments reveal the new model, too
+        self._record_and_commit(PreparedCommit(round, state, stored, records), more)
+
+    def _record_and_commit(self, result: PreparedCommit, more: Mapping[str, Any]) -> None:
+        """Write the records of a round whose result is on the disk, and commit it.
+
+        Args:
+            more: further facts to store with it.
+        """
+        clock, round, state, records = self.now(), result.round, result.state, result.records
         self._trace.end(self.size, clock)
-        self._recorder.commit(0, round, clock, loss, state, {}, metrics)
-        self._round_log.done(round, clock, state, used, weights)
-        facts = {"clock": clock, **more, **self._facts()}
-        self._store.commit(round, state, [cast(StoredReply, reply) for reply in used], facts)
+        self._recorder.commit(0, round, clock, records["loss"], state, {}, records["metrics"])
+        self._round_log.done(round, clock, state, result.used, records["weights"])
+        self._store.commit(round, state, result.used, {"clock": clock, **more, **self._facts()})
         self._done = round

@@ -144,7 +144,7 @@ def _accept(request: Mapping[str, Message], own: Participant) -> bytes:
     if len(numbers) < own.minimum:
         raise Refused(
             f"the server asks for the sum of {len(numbers)} clients' updates, and the minimum is {own.minimum}",
-            "more clients in a round, or a smaller `min_clients` in [privacy] for all",
+            f"more clients in a round, or `min_clients = {max(2, len(numbers))}` in [privacy] for all",
         )
     new = opened | {client: (number, name.hex()) for client, number in numbers.items()}
     own.vault.write("homomorphic opened", json.dumps(new).encode())

@@ -27,6 +27,8 @@ class Memory:
         stages: the newest that it has accepted, one byte for each client.
         keys: of the holders of its secrets, who are also those whose secrets it holds.
         shares: of others' secrets, by owner: of both, until it has signed the survivors.
+        sealed: the encrypted shares of its own secrets, as it has sent them, until it has received those of others.
+        masked: SHA-256 of the words that it has masked; empty if its masks are unused.
     """
 
     round: int
@@ -36,6 +38,8 @@ class Memory:
     stages: bytes
     keys: Mapping[int, Keys]
     shares: Mapping[int, bytes]
+    sealed: bytes = b""
+    masked: bytes = b""
 
     @property
     def stage(self) -> int:
@@ -66,7 +70,8 @@ class Memory:
             for number, each in stored["keys"].items()
         }
         shares = {int(number): bytes.fromhex(share) for number, share in stored["shares"].items()}
-        return Memory(own.round, share_key, mask_key, seed, stages, keys, shares)
+        sealed, masked = (bytes.fromhex(stored.get(name, "")) for name in ("sealed", "masked"))
+        return Memory(own.round, share_key, mask_key, seed, stages, keys, shares, sealed, masked)
 
 
 def new_keys(own: Participant) -> bytes:

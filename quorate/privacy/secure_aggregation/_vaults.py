@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, require_private, write_atomically
+from quorate.core.files import read_bounded, require_private, sync_folder, write_atomically
 from quorate.core.keys import KEY_BYTES, Signer
 from quorate.core.settings import PrivacySettings
 from quorate.privacy.secure_aggregation import Certificate, Participant, Participants, Vault
@@ -37,7 +37,10 @@ class FolderVault:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not folder.exists():
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for each in folder.parents[:2]:  # the folder of the client's state in a run may be new, too
+                sync_folder(each)
 
     def read(self, name: str) -> bytes | None:
         try:
@@ -47,6 +50,7 @@ class FolderVault:
 
     def write(self, name: str, content: bytes) -> None:
         write_atomically(self._folder / name, content, private=True)
+        sync_folder(self._folder)  # else a power failure could bring back masks that have been used
 
     def delete(self, name: str) -> None:
         (self._folder / name).unlink(missing_ok=True)
@@ -100,6 +104,7 @@ def identity(home: Path) -> Signer:
     path = home / "identity.key"
     if not path.exists():
         write_atomically(path, os.urandom(KEY_BYTES).hex().encode() + b"\n", private=True)
+        sync_folder(home)
     require_private(path)
     content = read_bounded(path, 4 * KEY_BYTES, "key").decode("ascii", "replace").strip()
     if len(content) != 2 * KEY_BYTES or set(content) - set("0123456789abcdef"):

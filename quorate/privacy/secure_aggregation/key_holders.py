@@ -227,11 +227,10 @@ class KeyHolders:
         """Refuse sums that would reveal single updates; record the others before anything is revealed."""
         if len(uploads) < asked:
             raise Refused(f"{asked - len(uploads)} of {asked} uploads are not valid")
-        if len({each.number for each in uploads}) < own.minimum:  # a client may have had two identities
+        if (clients := len({each.number for each in uploads})) < own.minimum:  # a client may have had two identities
             raise Refused(
-                f"the server asks for the sum of {len({each.number for each in uploads})} clients' updates, and the"
-                f" minimum is {own.minimum}",
-                "more clients in a round, or a smaller `min_clients` in [privacy] for all",
+                f"the server asks for the sum of {clients} clients' updates, and the minimum is {own.minimum}",
+                f"more clients in a round, or `min_clients = {max(2, clients)}` in [privacy] for all",
             )
         if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
             raise Refused(f"the weights of a sum are 1 .. {MAX_WEIGHT}, but the server asks for {weights}")

@@ -27,6 +27,7 @@ for the graph, Bell et al., "Secure single-server aggregation with (poly)logarit
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -161,13 +162,15 @@ class Pairwise:
     # The clients' half.
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
-        """Mask words in place; a client does this once with its keys."""
-        memory = Memory.read(own)
-        if not memory.mask_key or memory.stage != SHARED:
+        """Mask words in place; with the same keys, a client masks only the same words again, as after its crash."""
+        memory, digest = Memory.read(own), hashlib.sha256()
+        for part in words:
+            digest.update(part.contiguous().numpy().data)
+        if not memory.mask_key or memory.stage != SHARED or memory.masked not in (b"", digest.digest()):
             raise Refused(
                 f"client {own.number} has no unused masks for round {own.round + 1}: it takes part in the next one"
             )
-        replace(memory, mask_key=b"", seed=b"").write(own)  # masks that are used twice reveal a difference of updates
+        replace(memory, masked=digest.digest()).write(own)  # masks that are used twice reveal a difference of updates
         public = memory.keys[own.number].mask
         add_mask(words, memory.seed)
         for other in self._holders(own.number, memory.stages, own.round, SHARED):
@@ -193,6 +196,12 @@ class Pairwise:
 
     def _share(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> Ragged:
         """Encrypt shares of both secrets to their holders, after checking the holders' keys."""
+        if (
+            memory.sealed
+            and stages == memory.stages
+            and [Keys(*KEYS.unpack(row)) for row in rows] == [*memory.keys.values()]
+        ):
+            return _to_rows([memory.sealed], _SEALED_BYTES)  # a repeated request
         if memory.stages:
             raise Refused(
                 f"client {own.number} has shared its secrets of round {own.round + 1}: ask for new keys first"
@@ -221,7 +230,8 @@ class Pairwise:
             cipher(memory.share_key, each.share, mine.share + each.share).encrypt(bytes(12), seed + mask_key, None)
             for each, seed, mask_key in zip(keys.values(), seeds, mask_keys, strict=True)
         ]
-        replace(memory, stages=stages, keys=keys).write(own)  # other shares of the same secrets would be too many
+        # Other shares of the same secrets would be too many.
+        replace(memory, stages=stages, keys=keys, sealed=b"".join(sealed)).write(own)
         return _to_rows(sealed, _SEALED_BYTES)
 
     def _receive(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> None:
@@ -241,7 +251,7 @@ class Pairwise:
                 shares[number] = cipher(memory.share_key, theirs, theirs + mine).decrypt(bytes(12), row, None)
             except InvalidTag as error:
                 raise Refused(f"the shares of client {number}'s secrets have been altered") from error
-        replace(memory, stages=stages, shares=shares, share_key=b"").write(own)
+        replace(memory, stages=stages, shares=shares, share_key=b"", sealed=b"").write(own)
 
     def _sign(self, stages: bytes, memory: Memory, own: Participant) -> bytes:
         """Sign the survivors, after deleting what may not be revealed with them."""
@@ -284,7 +294,7 @@ class Pairwise:
         if len(reached) < own.minimum:
             raise Refused(
                 f"{len(reached)} clients take part in round {own.round + 1}, and the minimum is {own.minimum}",
-                "more clients in a round, or a smaller `min_clients` in [privacy] for all",
+                f"more clients in a round, or `min_clients = {max(2, len(reached))}` in [privacy] for all",
             )
         holders = self._holders(own.number, stages, own.round, stage)
         threshold = self._threshold(stages)

@@ -3,6 +3,9 @@
 The memory holds the last round that it includes. If an earlier one is requested, residuals of codecs begin anew, and
 personal layers stay as they are. Other algorithms with a memory, such as SCAFFOLD, need server and clients at the same
 round: the client ends, and says why.
+
+With secure aggregation, a round may begin anew after a reply was accepted. So the memory also holds the one before
+its last round, from which the client repeats that round.
 """
 
 from __future__ import annotations
@@ -17,10 +20,10 @@ from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch, flatten, leaf
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.algorithms import Algorithm, Averaging
-from quorate.federated.protected_updates import ATTEMPT
+from quorate.federated.protected_updates import ATTEMPT, TERMS
 
 Handle = Callable[[Tree, Request], tuple[Tree, InMemoryReply]]
-_ROUND = "round"
+_ROUND, _EARLIER = "round", "earlier"
 
 
 def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callable[[Handle], Handle]:
@@ -32,17 +35,27 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
     """
 
     def noticing(handle: Handle, memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
-        known: Tree = {name: each for name, each in memory.items() if name != _ROUND}
-        last = int(leaf(memory, _ROUND)) if _ROUND in memory else -1
+        known, last = _split(memory)
         if request.kind != "train":
             return memory, handle(known, request)[1]
+        if request.round == last and request.numbers.get(ATTEMPT) and _EARLIER in memory:
+            known, last = _split(branch(memory, _EARLIER))
         if request.round <= last and not request.numbers.get(ATTEMPT):
             known = _before(known, algorithm, request.round, last)
             log(f"the server continues from a backup: this client repeats the rounds {request.round + 1} to {last + 1}")
         after, reply = handle(known, request)
-        return ({**after, _ROUND: torch.tensor(request.round)} if flatten(after) else after), reply
+        if not flatten(after):
+            return after, reply
+        earlier: Tree = {_EARLIER: {**known, _ROUND: torch.tensor(last)}} if TERMS in request.numbers else {}
+        return {**after, **earlier, _ROUND: torch.tensor(request.round)}, reply
 
     return lambda handle: partial(noticing, handle)
+
+
+def _split(memory: Tree) -> tuple[Tree, int]:
+    """Return what a client's function knows of a memory, and the last round that it includes; -1 if there is none."""
+    known = {name: each for name, each in memory.items() if name not in (_ROUND, _EARLIER)}
+    return known, int(leaf(memory, _ROUND)) if _ROUND in memory else -1
 
 
 def _before(memory: Tree, algorithm: Algorithm, round: int, last: int) -> Tree:

@@ -46,6 +46,8 @@ _NUMBERS = {
     "loss": "mean error in the training",
     "weight": "share of this site in the sum",
     "value": "accuracy or mean error on test rows",
+    "loss_out_of_range": "a note that the mean error in the training exceeds 10,000",
+    "measure_out_of_range": "a note that the mean error on test rows exceeds 10,000",
     "rises": "",
     "withheld": "a note that the result stays here",
 }

@@ -23,16 +23,8 @@ from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe, parse
 from tests.engines.federation_lab import RECIPE, create_identities
 
-
-class WrongSum(AssertionError):
-    """A federation with secure aggregation has ended with other parameters than its simulation."""
-
-
 PROCESSES = multiprocessing.get_context("spawn")
 ROUNDS = 10
-KNOWN = pytest.mark.xfail(
-    raises=WrongSum, reason="known: a kill at the wrong moment meets one of the faults of test_known_faults.py"
-)
 MORE = """
 [[codec]]
 name = "error_feedback"
@@ -137,8 +129,7 @@ def killed(tmp_path: Path, recipe: Callable[[], Recipe], kills: int = 4) -> list
 
 def require_simulated_sum(tmp_path: Path, recipe: Recipe) -> None:
     result = json.loads((tmp_path / "run" / "run.json").read_text())["result"]
-    if result["parameters_sha256"] != runs.simulate(recipe, 3, tmp_path / "simulated")["parameters_sha256"]:
-        raise WrongSum
+    assert result["parameters_sha256"] == runs.simulate(recipe, 3, tmp_path / "simulated")["parameters_sha256"]
 
 
 @pytest.mark.processes
@@ -150,7 +141,6 @@ def test_no_update_is_lost_or_used_twice_when_server_and_clients_are_killed(tmp_
     assert [(line["asked"], line["accepted"]) for line in rounds] == [([0, 1, 2], [0, 1, 2])] * ROUNDS
 
 
-@KNOWN
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", ["key_holders", "pairwise"])
 def test_the_sum_of_protected_updates_is_right_when_server_and_clients_are_killed(tmp_path, protocol):
@@ -161,7 +151,6 @@ def test_the_sum_of_protected_updates_is_right_when_server_and_clients_are_kille
 
 
 @pytest.mark.slow
-@KNOWN
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", ["key_holders", "pairwise"])
 def test_no_kill_changes_a_sum_of_protected_updates(tmp_path, protocol):

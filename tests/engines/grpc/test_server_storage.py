@@ -13,7 +13,6 @@ import torch
 
 from quorate.core.errors import RunError
 from quorate.core.trees import leaf
-from quorate.engines.grpc import server_storage
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.engines.grpc.server_storage import BackgroundWriter, PartialReply, ServerStore, StoredReply
 from quorate.network.frames import MalformedMessage
@@ -78,10 +77,7 @@ def test_a_damaged_database_is_named(tmp_path):
         ServerStore(tmp_path)
 
 
-def test_what_is_recorded_after_a_commit_is_written_after_it(tmp_path, monkeypatch):
-    go = threading.Event()
-    sync_file = server_storage.sync_file
-    monkeypatch.setattr(server_storage, "sync_file", lambda path: go.wait(30) and sync_file(path))
+def test_a_request_is_recorded_only_when_the_commit_before_it_is_written(tmp_path):
     store = ServerStore(tmp_path)
     store.add_requests([0], 0, "train", "0" * 32)
     first = reply(store, 0, 0, 3.0)
@@ -90,22 +86,36 @@ def test_what_is_recorded_after_a_commit_is_written_after_it(tmp_path, monkeypat
     assert store.add_requests([0], 1, "train", "1" * 32) == [0]
 
     database = sqlite3.connect(tmp_path / "server.sqlite")  # as another process would find it after a crash
-    assert database.execute("SELECT round, state FROM asked").fetchall() == [(0, "accepted")]
-    assert database.execute("SELECT count(*) FROM replies").fetchone() == (1,)
-    assert first.path.exists()
+    assert database.execute("SELECT round, state FROM asked").fetchall() == [(1, "open")]
+    assert database.execute("SELECT count(*) FROM replies").fetchone() == (0,)
+    assert not first.path.exists()
     database.close()
 
-    go.set()
-    second = reply(store, 0, 1, 4.0)
-    store.accept(second)
+    store.accept(reply(store, 0, 1, 4.0))
     again = ServerStore(tmp_path)
-    checkpoint = again.checkpoint()
-    assert checkpoint is not None
-    assert checkpoint.round == 1
+    assert again.checkpoint().round == 1
     assert [stored.round for stored in again.accepted()] == [1]
-    assert not first.path.exists()
     store.close()
     again.close()
+
+
+def test_a_prepared_result_survives_a_crash_until_it_is_committed(tmp_path):
+    store = ServerStore(tmp_path)
+    used, later = reply(store, 0, 0, 3.0), reply(store, 1, 0, 4.0)
+    store.accept(used)
+    store.accept(later)
+    store.prepare(1, {"parameters": torch.ones(2)}, [used], {"loss": 0.5})
+    again = ServerStore(tmp_path)
+    prepared = again.prepared()
+    assert again.checkpoint() is None
+    assert (prepared.round, prepared.used, prepared.records) == (1, [used], {"loss": 0.5})
+    again.commit(1, prepared.state, prepared.used, {})
+    again.close()
+    last = ServerStore(tmp_path)
+    assert (last.prepared(), last.accepted(), len([*tmp_path.glob("state-*")])) == (None, [later], 1)
+    assert last.checkpoint().state["parameters"].tolist() == [1.0, 1.0]
+    store.close()
+    last.close()
 
 
 def test_a_client_whose_reply_was_refused_is_not_sent_the_same_request_again(tmp_path):

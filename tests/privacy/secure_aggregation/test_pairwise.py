@@ -264,14 +264,19 @@ def test_shares_are_revealed_only_if_enough_neighbours_have_signed_the_same_list
 def test_secrets_are_shared_once():
     protocol, clients = Pairwise(), participants(5)
     request = requests_of(protocol, clients, "shares")[0]
-    protocol.reply("shares", request, words(0), clients[0])
-    with pytest.raises(Refused, match="client 0 has shared its secrets of round 1: ask for new keys first"):
-        protocol.reply("shares", request, words(0), clients[0])
+    first, again = (protocol.reply("shares", request, words(0), clients[0])["sealed"][0] for _ in range(2))
+    assert torch.equal(first, again)  # as after a crash of the client
+    other_keys = request | {"keys": Ragged((request["keys"][0].flip(0),))}
+    fewer_clients = request | {"stages": (torch.tensor([1, 1, 1, 1, 0], dtype=torch.uint8),)}
+    for other in (other_keys, fewer_clients):
+        with pytest.raises(Refused, match="client 0 has shared its secrets of round 1: ask for new keys first"):
+            protocol.reply("shares", other, words(0), clients[0])
 
 
 def test_masks_are_used_once():
     protocol, clients = prepared()
-    protocol.protect(words(0), {}, clients[0])
+    first, again = (protocol.protect(words(0), {}, clients[0]) for _ in range(2))
+    assert all(map(torch.equal, first, again))  # as after a crash of the client
     with pytest.raises(Refused, match="client 0 has no unused masks for round 1"):
         protocol.protect(words(1), {}, clients[0])
     with pytest.raises(Refused, match="client 0 has sent no keys for round 2"):

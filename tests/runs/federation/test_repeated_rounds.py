@@ -50,6 +50,17 @@ def test_evaluations_and_new_attempts_are_no_repetitions():
     assert not log
 
 
+def test_a_secure_round_that_begins_anew_begins_with_the_memory_before_it():
+    def count(memory, request):
+        return {"codec": {"updates": memory.get("codec", {}).get("updates", torch.tensor(0)) + 1}}, None
+
+    noticing, memory, counts = with_last_round(FedAvg(), pytest.fail)(count), {}, []
+    for round, attempt in [(0, 0), (0, 1), (1, 1), (1, 2), (1, 3), (2, 0)]:
+        memory, _ = noticing(memory, Request(round, {}, {"terms": 3.0, "attempt": float(attempt)}))
+        counts.append(int(memory["codec"]["updates"]))
+    assert counts == [1, 1, 2, 2, 2, 3]
+
+
 def test_a_client_without_a_memory_repeats_rounds_as_they_were():
     noticing, memory, received, log = client(FedAvg(), {})
     assert memory == {}
