@@ -140,8 +140,9 @@ def files_of(task: Mapping[str, Any]) -> list[str]:
 
 def columns_of(task: Mapping[str, Any]) -> list[str]:
     """Return the columns that a [task] names."""
-    features = task.get("features", ())
-    named = [str(each.get("name", "")) for each in features if isinstance(each, Mapping)]
+    features = task.get("features")  # of some tasks, their number
+    described = features if isinstance(features, list | tuple) else ()
+    named = [str(each.get("name", "")) for each in described if isinstance(each, Mapping)]
     return list(dict.fromkeys([*_strings(task, _COLUMNS), *named]))
 
 

@@ -41,7 +41,8 @@ from quorate.sites.site.site import Site, Training, now
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
-from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, guard_data, list_pretrained_models
+from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretrained_models
+from quorate.tasks.data_gate.guard import guard_data
 
 if TYPE_CHECKING:
     from quorate.tasks.columns.shared import SharedColumn

@@ -10,6 +10,7 @@ from pathlib import Path
 from quorate.tasks.columns import ByName, Table
 from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.data_gate import DataGate, DataRules, get_gate
+from quorate.tasks.data_gate.guard import create_gate
 
 _restriction: DataGate | None = None  # of all threads
 
@@ -26,7 +27,7 @@ def restricted(columns: Collection[str], never: Collection[str]) -> Iterator[Cal
         A function that returns the names that no table had until then: they may be misspelt.
     """
     global _restriction
-    gate = DataGate(DataRules(Path(Path.cwd().anchor), columns=tuple(columns), never=tuple(never)))
+    gate = create_gate(DataRules(Path(Path.cwd().anchor), columns=tuple(columns), never=tuple(never)))
     before, _restriction = _restriction, gate if columns or never else None
     try:
         yield lambda: list(gate.unknown)

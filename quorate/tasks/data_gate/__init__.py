@@ -1,6 +1,6 @@
 """The gate through which tasks read a site's data. The site's rules configure it, and no recipe does.
 
-While `guard_data` is open:
+While `guard.guard_data` is open:
 
 - Files are checked where they are opened (`gate`), by their real paths (`rules`).
 - Tables lose their forbidden columns before anything is derived from their cells (`tables`). Readers that know no
@@ -16,7 +16,6 @@ from typing import Any
 
 from quorate.tasks.data_gate.gate import DataGate as DataGate
 from quorate.tasks.data_gate.gate import get_gate as get_gate
-from quorate.tasks.data_gate.gate import guard_data as guard_data
 from quorate.tasks.data_gate.rules import DataRefused as DataRefused
 from quorate.tasks.data_gate.rules import DataRules as DataRules
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -21,14 +21,39 @@ from quorate.tasks.data_gate.people import UNKNOWN, count_distinct, count_most_f
 from quorate.tasks.data_gate.rules import DataRefused, DataRules, fold_name, fold_names, resolve_path
 
 if TYPE_CHECKING:
-    from quorate.tasks.columns.kinds import Column
-    from quorate.tasks.data import Data
+    from quorate.tasks.columns.settings import ColumnSettings
 
 _ROW_BITS = 36  # of an origin that is no person; the bits above are the number of its file
 _CODE = (".py", ".pyc")
 _gates = list["DataGate"]()  # the open ones, of all threads
 _own_gate: ContextVar[DataGate | None] = ContextVar("own_gate", default=None)
 _is_trusted: ContextVar[bool] = ContextVar("is_trusted", default=False)
+
+
+class Rows(Protocol):
+    """Rows that know their origins, such as a column of a table."""
+
+    @property
+    def origins(self) -> Tensor | None:
+        """(n, k), see `quorate.tasks.data_gate.people`; None if they are not known."""
+
+
+class Samples(Rows, Protocol):
+    """A task's training or test data."""
+
+    @property
+    def absent(self) -> object:
+        """True if the data are not on this machine."""
+
+    def __len__(self) -> int: ...
+
+
+class Readers(NamedTuple):
+    """The functions by which a gate reads a site's mappings, and recognises tables."""
+
+    list_site_files: Callable[[Path, Path], Sequence[Path]]
+    read_site_file: Callable[[Path], Mapping[str, ColumnSettings]]
+    holds_table: Callable[[Path, Collection[str]], bool]
 
 
 class DataGate:
@@ -41,12 +66,8 @@ class DataGate:
         models: The pretrained models that were loaded.
     """
 
-    def __init__(self, rules: DataRules) -> None:
-        # These modules import readers, which import this one. An audit hook is no place for a first import.
-        from quorate.tasks.columns.site_files import list_site_files, read_site_file
-        from quorate.tasks.data_gate.sniffing import holds_table
-
-        self._list_site_files, self._read_site_file, self._holds_table = list_site_files, read_site_file, holds_table
+    def __init__(self, rules: DataRules, readers: Readers) -> None:
+        self._list_site_files, self._read_site_file, self._holds_table = readers
         self.rules = rules
         self.files = dict[str, str]()
         self.columns: tuple[str, ...] = ()
@@ -63,7 +84,7 @@ class DataGate:
         """The names in `columns` and `never` that no file read has; they may be misspelt."""
         return tuple(name for name in (*self.rules.columns, *self.rules.never) if fold_name(name) not in self._seen)
 
-    def count_people(self, samples: Data, positions: Tensor | None = None) -> int:
+    def count_people(self, samples: Samples, positions: Tensor | None = None) -> int:
         """Return a lower bound of the distinct people behind some samples.
 
         Without `person`, it counts distinct rows, records of JSON, or files of text and images. Each sample of a task
@@ -78,14 +99,14 @@ class DataGate:
         """
         return count_distinct(self._get_origins(samples, positions))
 
-    def count_most_samples(self, samples: Data, positions: Tensor | None = None) -> int:
+    def count_most_samples(self, samples: Samples, positions: Tensor | None = None) -> int:
         """Return an upper bound of the samples that one person contributes to; see `count_people`.
 
         Rows with a blank person may all be this person's. A position that is given twice counts twice.
         """
         return count_most_frequent(self._get_origins(samples, positions))
 
-    def count_people_in_rows(self, columns: Mapping[str, Column]) -> int:
+    def count_people_in_rows(self, columns: Mapping[str, Rows]) -> int:
         """Return a lower bound of the distinct people in the rows that are counted before a training.
 
         Args:
@@ -96,11 +117,11 @@ class DataGate:
         """
         return min((count_distinct(self._require_origins(each.origins)) for each in columns.values()), default=0)
 
-    def count_most_rows(self, columns: Mapping[str, Column]) -> int:
+    def count_most_rows(self, columns: Mapping[str, Rows]) -> int:
         """Return an upper bound of the rows of one person; see `count_people_in_rows`."""
         return max((count_most_frequent(self._require_origins(each.origins)) for each in columns.values()), default=0)
 
-    def _get_origins(self, samples: Data, positions: Tensor | None) -> Tensor:
+    def _get_origins(self, samples: Samples, positions: Tensor | None) -> Tensor:
         if samples.absent or not len(samples):
             return torch.empty(0, 1, dtype=torch.int64)
         origins = samples.origins
@@ -310,15 +331,8 @@ def admit_file(path: Path) -> None:
 
 
 @contextmanager
-def guard_data(rules: DataRules) -> Iterator[DataGate]:
-    """Enforce a site's rules in all threads of this process while the context lasts.
-
-    Built-in tasks ask the gate. For other code, an audit hook passes each file below the data folder through the gate
-    when Python opens it for reading. The hook is a backstop against mistakes, and no sandbox. It does not see files
-    that native libraries open (polars, pyarrow, safetensors, HDF5, SQLite, OpenCV), other processes, paths relative to
-    a directory's descriptor, or listings of folders. It lets Python's source files pass.
-    """
-    gate = DataGate(rules)
+def enforce(gate: DataGate) -> Iterator[DataGate]:
+    """Make tasks ask a gate while the context lasts; see `quorate.tasks.data_gate.guard.guard_data`."""
     _install_hook()
     token = _own_gate.set(gate)
     _gates.append(gate)

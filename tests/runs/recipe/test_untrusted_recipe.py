@@ -37,7 +37,7 @@ def test_ready_recipes_are_harmless(path):
     deep=st.integers(0, 3),
 )
 def test_code_and_files_elsewhere_are_refused_wherever_they_are_named(table, value, deep):
-    held = {"key": value}
+    held = {"setting": value}
     for _ in range(deep):
         held = {"in": [held, {"key": "harmless"}]}
     with pytest.raises(RunError, match=r"code of its own|outside the data folder") as refused:

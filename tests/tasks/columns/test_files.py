@@ -9,7 +9,8 @@ import xlsxwriter
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
-from quorate.tasks.data_gate import DataRules, guard_data
+from quorate.tasks.data_gate import DataRules
+from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.data_gate.tables import read_guarded
 
 EXPECTED = {"name": ["Ann", "Bob", "Zoë"], "age": ["5", None, "7"]}

@@ -10,7 +10,8 @@ import torch
 
 import quorate
 from quorate.core import registry
-from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, guard_data
+from quorate.tasks.data_gate import DataGate, DataRefused, DataRules
+from quorate.tasks.data_gate.guard import guard_data
 from tests.tasks.data_gate.sites import load, table, ward, write
 
 ROOT = Path(quorate.__file__).parent

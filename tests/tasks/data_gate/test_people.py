@@ -7,7 +7,8 @@ import torch
 
 from quorate.tasks import Data
 from quorate.tasks.columns.counting import own_columns
-from quorate.tasks.data_gate import DataRefused, DataRules, guard_data
+from quorate.tasks.data_gate import DataRefused, DataRules
+from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.data_gate.people import fold_person
 from tests.tasks.data_gate.sites import load, load_guarded, table, ward, write
 

@@ -10,7 +10,8 @@ import xlsxwriter
 from quorate.core.errors import DataError
 from quorate.tasks.columns.permission import is_permitted, restricted
 from quorate.tasks.columns.tables import read_rows
-from quorate.tasks.data_gate import DataRefused, DataRules, guard_data
+from quorate.tasks.data_gate import DataRefused, DataRules
+from quorate.tasks.data_gate.guard import guard_data
 from tests.tasks.data_gate.sites import load, load_guarded, names_of, table, ward, write
 
 MAPPED = '[columns.hiv]\nfrom = "HIV-Status"\n'
