@@ -53,6 +53,38 @@ def blobs():
 """A task whose speed, and whose failure on one rank, the environment decides."""
 
 
+SIGNALLING = """
+
+import contextlib
+import signal
+
+plain_loss = loss
+
+
+def loss(output, y):
+    rank, target, name = os.environ.get("SIGNAL", "-1 - -").split()
+    if calls == 5 and name != "-" and distributed.get_rank() == int(rank):
+        process = {"self": os.getpid(), "parent": os.getppid(), "group": 0}[target]
+        for _ in range(2):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.Signals[name])
+    if calls >= 5 and name != "-":  # the run must not end before the signal is noticed
+        time.sleep(0.5)
+    return plain_loss(output, y)
+"""
+"""Added to `TASK`: with SIGNAL="1 parent SIGTERM", rank 1 sends its parent that signal twice in step 6."""
+
+
+def write_signalling(folder: Path, ready: str = "first_run", **program: Any) -> Path:
+    """Write a recipe of `SIGNALLING` for two workers, whose first regular checkpoint is after its last step, 60."""
+    (folder / "blobs.py").write_text(TASK + SIGNALLING)
+    whole = tomllib.loads((RECIPES / f"{ready}.toml").read_text())
+    changes = {"task": {"name": "blobs.py:blobs"}, "program": whole["program"] | {"steps": 60, "batch": 8} | program}
+    if "period" in whole:  # so that all workers have begun when one sends the signal
+        changes["period"] = {"name": "every", "tau": 3}
+    return write_recipe(folder, changes | {"workers": 2, "record": {"checkpoint": 1000, "evaluate": 0}}, ready)
+
+
 def write_recipe(folder: Path, changes: dict[str, Any] | None = None, ready: str = "first_run") -> Path:
     """Write a copy of a ready recipe that takes 20 steps; a change to None leaves a table out."""
     whole = tomllib.loads((RECIPES / f"{ready}.toml").read_text())

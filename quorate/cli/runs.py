@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import os
+import signal
+import sys
+import threading
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -136,6 +141,31 @@ def worker(
         raise typer.Exit(130) from None
 
 
+@Command(quiet=True)
+def hosted(where: Path, data: Data = None) -> None:
+    """Work as one rank of a run until standard input ends; started by `quorate run --hosts`."""
+    asked = json.loads(sys.stdin.readline())
+
+    def stop_at_end_of_input() -> None:
+        while os.read(0, 1024):
+            pass
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    threading.Thread(target=stop_at_end_of_input, daemon=True).start()
+    from quorate.runs import run as runs
+    from quorate.runs.engines.processes import Processes
+    from quorate.runs.recipe.recipe import parse
+
+    if asked["recipe"] is None:
+        runs.resume(where, data, log=log)
+        return
+    engine, size = Processes(), int(os.environ["WORLD_SIZE"])
+    engine.own_folder = where
+    recipe = runs.configured(parse(asked["recipe"], asked["name"], Path(asked["folder"])), None, size)
+    runs.begin(recipe, engine, size, where, data, log=log)
+
+
 @Command("Try and run", 3, "resume a stopped run from its last checkpoint", resumable=True)
 @_naming_stopped_runs
 def resume(
@@ -145,16 +175,25 @@ def resume(
         int | None, typer.Option(metavar="N", help="The number of workers from now on; default: as before.")
     ] = None,
     as_json: Json = False,
+    hosts: Annotated[
+        str | None,
+        typer.Option(metavar="A,B,...", help="Continue a run of --hosts on these machines.", show_default=False),
+    ] = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint; the result is that of an uninterrupted run."""
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
 
     if engines.launched() is not None:
-        if workers is not None:
-            raise RecipeError("started by torchrun, a run has torchrun's workers", "leave out --workers")
+        if workers is not None or hosts is not None:
+            option = "--workers" if hosts is None else "--hosts"
+            raise RecipeError("started by torchrun, a run has torchrun's workers", f"leave out {option}")
         if result := runs.resume(run, data, log=log):
             print_result(result, run_folder.read(run), as_json)
+        return
+    if runs.hosts_to_resume(run, hosts):
+        result = runs.resume(run, data, size=workers, log=log, hosts=hosts)
+        print_result(result, run_folder.read(run), as_json)
         return
     facts = run_folder.read(run)
     engine = engines.of(facts["engine"])

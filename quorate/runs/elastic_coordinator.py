@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quorate.core import locks
+from quorate.core import locks, stop_signals
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import typed
 from quorate.core.jsonl import append_line, read_lines
@@ -185,6 +185,8 @@ class _Workers:
                 del alive[number]
                 if code < 0:
                     self.options.log(f"worker {number} was killed by {signal.Signals(-code).name}")
+                elif code in stop_signals.EXIT_STATUSES:
+                    self.options.log(f"worker {number} was stopped by {signal.Signals(code - 128).name}")
                 if code and self.options.respawn and alive:
                     self.start()
                     newest = max(self.processes)
@@ -238,14 +240,20 @@ class _Workers:
         return True
 
     def stop(self) -> None:
-        """Kill workers that have not ended."""
-        until = time.monotonic() + (_GRACE if sys.exc_info()[0] is KeyboardInterrupt else 0.0)
-        while any(each.poll() is None for each in self.processes.values()) and time.monotonic() < until:
-            time.sleep(_POLL_INTERVAL)
-        for process in self.processes.values():
-            if process.poll() is None:
-                process.kill()
-                process.wait()
+        """Kill workers that have not ended; after a signal, rank 0 may first write a checkpoint."""
+        try:
+            if sys.exc_info()[0] in (KeyboardInterrupt, SystemExit):
+                signals = stop_signals.current()
+                until = time.monotonic() + max(_GRACE, 0.0 if signals is None else signals.seconds)
+                for process in self.processes.values():  # the signal may have been for this process only
+                    process.terminate()
+                while any(each.poll() is None for each in self.processes.values()) and time.monotonic() < until:
+                    time.sleep(_POLL_INTERVAL)
+        finally:
+            for process in self.processes.values():
+                if process.poll() is None:
+                    process.kill()
+                    process.wait()
 
     def root_cause(self) -> QuorateError:
         """Return why no worker is left in an unfinished run: a worker's own error if there is one."""

@@ -19,6 +19,7 @@ from quorate.core.files import write_atomically
 from quorate.core.log import print_event
 from quorate.core.prng import Rand, StepContext
 from quorate.core.state_names import joined, split
+from quorate.core.stop_signals import handle_signals
 from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.elastic.membership import Epoch
@@ -147,7 +148,7 @@ class ElasticMember:
         callbacks: dict[str, Any] = {"on_update": self._updated, "on_scores": self._scored}
         old_rules = run_folder.has_old_rules(self._facts)
         program = program_of(self.recipe, None, self.training, exchange, old_rules=old_rules, **callbacks)
-        with self._registered():
+        with handle_signals(), self._registered():
             self._engine.run(program)
 
     def _updated(self, update: Tensor, at: StepContext) -> None:

@@ -8,12 +8,12 @@ has ended, its result is evaluated, saved and reported here, too, whatever has r
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import NOT_FINITE, QuorateError, RunError
@@ -26,6 +26,9 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.runs.stop_checkpoint import StopCheckpoint
 
 Log = Callable[[str], None]
 _FEWER_ATTACKERS = "a smaller `f` in [adversary], or a code or an [aggregator] that withstands more"
@@ -119,6 +122,8 @@ class OpenRun:
     members_change: bool = False
     baselines: dict[str, Mapping[str, float]] = field(default_factory=dict)
     """Measures of other trainings, by name, with which the diagnosis compares the run's."""
+    stop: StopCheckpoint | None = None
+    """Writes a checkpoint when a signal stops the run; None: a signal stops it at once."""
 
     @cached_property
     def facts(self) -> Mapping[str, Any]:
@@ -143,6 +148,7 @@ class OpenRun:
         best = BestModel(stopping) if stopping.metric is not None and ranks[0] == 0 else None
         last = self.recipe.program.keywords.get("rounds", self.recipe.steps)
         settings = {"settings": self.recipe.record, "progress": self.progress, "best": best, "last": last, **more}
+        settings["stop"] = self.stop
         return RunRecorder(self.where, ranks, writers, training=self.training, trace=trace, resumed=resumed, **settings)
 
     def program(self, record: Any, exchange: Exchange | None = None) -> Program:
@@ -173,7 +179,8 @@ class OpenRun:
             if not self.members_change:
                 recorder = observers.enter_context(observed(recorder, self.where, ranks, self.size))
             try:
-                yield Records(self, record, ranks, recorder, exchange)
+                with nullcontext() if self.stop is None else self.stop.deferring():
+                    yield Records(self, record, ranks, recorder, exchange)
             except QuorateError as error:
                 if error.hint != NOT_FINITE:
                     raise
@@ -266,6 +273,8 @@ class Records:
         Args:
             returned: by the program on each of these ranks; nothing if early stopping has ended it.
         """
+        if self.run.stop is not None:
+            self.run.stop.end_training(complete=bool(returned))
         self.parameters = self.record.best(self._workload.whole(returned) if returned else None)
         self.measures = self.record.finish(self.parameters)
         self._workload.save(self.run.where, self.ranks, returned, self.run.training, self._is_whole)

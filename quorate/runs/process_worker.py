@@ -21,11 +21,13 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import print_event
 from quorate.core.memory import return_large_tensors
 from quorate.core.settings import ProcessSettings
+from quorate.core.stop_signals import handle_signals
 from quorate.engines import PeerError
 from quorate.engines.processes.gpus import destroy_process_group, own_device
 from quorate.engines.processes.interruption import interruptible
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join, torchrun_store
+from quorate.engines.processes.stop_agreement import StopAgreement
 from quorate.engines.processes.trace_gathering import collect_trace, gather_trace
 from quorate.engines.trace import Trace
 from quorate.runs import codec_selection, folder_copies, run_folder
@@ -35,6 +37,7 @@ from quorate.runs.energy_counters import EnergyCounters
 from quorate.runs.open_run import Log, OpenRun, Program, exchange_of
 from quorate.runs.recorder import Progress, merge
 from quorate.runs.returned_model import agreed_model
+from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.training.training import Training
 
 _ENDED = "early stopping"
@@ -120,12 +123,17 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
     exchange = exchange_of(recipe, size, run.training, run.facts)
     together = not recipe.plan(size).nondeterministic  # an asynchronous worker must not wait for the others
     model = agreed_model(recipe.program, run.training, exchange, evaluating) if together else None
+    peers = StopAgreement(PrefixStore("stopping", store), rank, size, recipe.plan(size).may_leave)
+    speaks = rank == run_folder.read(where).get("rank", 0)
+    run.stop = stop_checkpoint(recipe, size, print_event if speaks else lambda text: None, peers)
     record = run.recorder(ranks, size, trace, resumed, counters=EnergyCounters(), write=write, model=model)
     with run.recorded(record, ranks) as records:
         on_lost = print_event if recipe.plan(size).fault_tolerant else None
         node = ProcessNode(
             recorder=records.recorder, trace=trace, store=store, device=device, timeout=timeout, on_lost=on_lost
         )
+        if node.heartbeats is not None:
+            peers.lost = node.heartbeats.failed
         stopping = recipe.early_stopping.metric is not None
 
         def nodes() -> list[ProcessNode]:
@@ -249,6 +257,8 @@ def _last_complete(store: Store, rank: int, size: int) -> Callable[[int], int]:
     return announce
 
 
+@interruptible()
+@handle_signals()
 def local(where: Path, rank: int, size: int, path: Path, progress: Progress | None = None) -> None:
     """Run one of the processes of `quorate run --workers`; the store is a file in a private folder."""
     work(where, rank, size, FileStore(str(path), size), "127.0.0.1", progress)
@@ -256,13 +266,18 @@ def local(where: Path, rank: int, size: int, path: Path, progress: Progress | No
 
 @interruptible()
 def torchrun(
-    create: Callable[[], Path], progress: Progress | None = None, timeout: float = 300.0, data: Path | None = None
+    create: Callable[[], Path],
+    progress: Progress | None = None,
+    timeout: float = 300.0,
+    data: Path | None = None,
+    where: Path | None = None,
 ) -> tuple[int, dict[str, Any]]:
     """Run one of torchrun's processes. After a restart by torchrun, the run resumes from its last checkpoint.
 
     Args:
         create: creates the run's folder; called on rank 0 in the first attempt.
         data: this machine's folder of data sets; None: the same path as on the first one.
+        where: the run's folder on this machine; None: likewise.
 
     Returns:
         This process's rank, and the run's result on rank 0, {} on the others.
@@ -274,7 +289,7 @@ def torchrun(
             with _announced(store, rank):
                 lasting.set("created", str(create()))
         folder_copies.publish(Path(lasting.get("created").decode()), store)
-    where = folder_copies.received(store, rank, size, timeout, check=lambda: _require_loaded(store))
+    where = folder_copies.received(store, rank, size, timeout, where, check=lambda: _require_loaded(store))
     return rank, _take_part(where, rank, size, store, progress, data)
 
 
@@ -319,7 +334,7 @@ def _take_part(
 ) -> dict[str, Any]:
     """Work as a rank on a folder that is there, and hold it if this rank is the one that writes to `run.json`."""
     holds = run_folder.read(where).get("rank", 0) == rank
-    with run_folder.held(where) if holds else nullcontext():
+    with handle_signals(), run_folder.held(where) if holds else nullcontext():
         try:
             work(where, rank, size, store, os.environ["MASTER_ADDR"], progress if rank == 0 else None, data, log)
         except (KeyboardInterrupt, RunError) as error:

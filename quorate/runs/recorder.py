@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
 from math import isnan
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from quorate.core import checkpoint, state_names
+from quorate.core import checkpoint, state_names, stop_signals
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError
 from quorate.core.jsonl import Metrics, read_lines, write_lines
@@ -36,13 +36,16 @@ from quorate.engines import NullRecorder
 from quorate.engines.trace import Trace
 from quorate.exchange import outlier_scores
 from quorate.runs import run_folder
-from quorate.runs.early_stopping import BestModel
+from quorate.runs.early_stopping import BestModel, TrainingEnded
 from quorate.runs.energy import energy, is_known
-from quorate.runs.energy_counters import EnergyCounters
 from quorate.runs.machine_costs import machine_costs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.update_histogram import Histograms
 from quorate.training.prepared import PreparedTask
+
+if TYPE_CHECKING:
+    from quorate.runs.energy_counters import EnergyCounters
+    from quorate.runs.stop_checkpoint import StopCheckpoint
 
 Progress = Callable[[int, dict[str, float]], None]
 ModelAtStep = Callable[[int, Tree, Mapping[int, Tree]], Any]
@@ -84,6 +87,7 @@ class RunRecorder:
         model: returns the model of a step from the state of all ranks; None: the first rank commits it.
         last: the last step, after which there is a checkpoint, too: what follows the training may take long.
         write: writes checkpoints, as `quorate.core.checkpoint.write` does.
+        stop: adds a checkpoint when a signal stops the run.
     """
 
     def __init__(
@@ -103,8 +107,9 @@ class RunRecorder:
         last: int | None = None,
         write: Callable[..., None] = checkpoint.write,
         model: ModelAtStep | None = None,
+        stop: StopCheckpoint | None = None,
     ) -> None:
-        self._write, self._model = write, model
+        self._write, self._model, self._stop = write, model, stop
         self._more, self._best, self._reported, self._counters = more, best, reported, counters
         self._folder, self._ranks, self._settings = folder, ranks, settings
         self._training, self._trace, self._resumed, self._progress = training, trace, resumed, progress
@@ -119,6 +124,10 @@ class RunRecorder:
                 trace.load(facts["trace"])
                 if counters is not None:
                     counters.resume(facts.get("measured_joules"))
+                if best is not None and best.parameters is None and "best" in facts:
+                    best.load(folder / "checkpoints", facts["best"])
+                    if best.parameters is not None:
+                        best.parameters = best.parameters.to(training.initial().device)
             except (LookupError, TypeError, ValueError) as error:
                 raise QuorateError(f"the checkpoint of step {after} is not of a run: it lacks {error}") from error
         events = folder / "tensorboard" if self._writer == 0 else None
@@ -167,7 +176,8 @@ class RunRecorder:
     def should_checkpoint(self, step: int) -> bool:
         """Return whether a checkpoint is taken at a step."""
         every = self._settings.checkpoint
-        return is_due(every, step) or (every > 0 and step == self._last_step)
+        stops = self._stop is not None and self._stop.is_due(step)
+        return stops or is_due(every, step) or (every > 0 and step == self._last_step)
 
     def evaluates(self, step: int) -> bool:
         """Return whether the model is evaluated at a step."""
@@ -239,16 +249,33 @@ class RunRecorder:
         self._last_metrics = {**self._last_metrics, **each.metrics}
         if evaluated or is_due(self._settings.metrics, step):
             self._line(step, each.now, each.bytes, {**self._last_metrics, **evaluated})
-        if self.should_checkpoint(step):
-            layout, own = self._training.layout, each.own
-            if isinstance(layout, Layout):
-                own = {rank: state_names.split(tree, layout) for rank, tree in own.items()}
-            folder = self._folder / "checkpoints"
-            self._write(folder, step, self._writer, self._writers, each.shared, own, self.facts())
-        if self._progress is not None:
-            self._progress(step, self._evaluated)
         if evaluated and self._best is not None and each.parameters is not None:
-            self._best.evaluated(step, each.parameters, evaluated)
+            try:
+                self._best.evaluated(step, each.parameters, evaluated)
+            except TrainingEnded:
+                self._report_progress(step)
+                raise
+        if self.should_checkpoint(step):
+            with nullcontext() if self._stop is None else self._stop.writing(step):
+                self._write_checkpoint(step, each)
+        self._report_progress(step)
+
+    def _write_checkpoint(self, step: int, each: _Step) -> None:
+        layout, own, folder, facts = self._training.layout, each.own, self._folder / "checkpoints", self.facts()
+        if isinstance(layout, Layout):
+            own = {rank: state_names.split(tree, layout) for rank, tree in own.items()}
+        if self._best is not None and self._best.parameters is not None:
+            facts["best"] = self._best.save(folder)
+        self._write(folder, step, self._writer, self._writers, each.shared, own, facts)
+
+    def _report_progress(self, step: int) -> None:
+        if self._progress is None:
+            return
+        try:
+            self._progress(step, self._evaluated)
+        except OSError:
+            if not stop_signals.is_requested():  # after SIGHUP, the terminal is gone
+                raise
 
     def _line(self, step: int, now: float, count: int, measured: Mapping[str, float]) -> None:
         loss = sum(self._interval) / len(self._interval) if self._interval else None

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.core.memory import keep_freed_memory
 from quorate.core.registry import typed
+from quorate.core.stop_signals import handle_signals
 from quorate.runs import engines, run_folder, workloads
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
@@ -89,7 +90,7 @@ def _carry_out(engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None =
     if not engine.holds_folder:
         run_folder.update(run.where, changes or {})
         return engine.carry_out(run)
-    with run_folder.held(run.where, changes):
+    with handle_signals(), run_folder.held(run.where, changes):
         try:
             return engine.carry_out(run)
         except (KeyboardInterrupt, RunError) as error:
@@ -146,6 +147,7 @@ def resume(
     show: bool = False,
     size: int | None = None,
     log: Log = lambda text: None,
+    hosts: str | None = None,
 ) -> dict[str, Any]:
     """Resume a run from its last checkpoint; a finished run returns its result again.
 
@@ -153,17 +155,28 @@ def resume(
         data: the folder of data sets, if it has moved.
         size: the number of workers from now on; None for as many as before. The data are divided anew.
         log: is called with a line of text for each event, such as a worker that leaves.
+        hosts: the machines, separated by commas, on which a run of `--hosts` continues; see `hosts_to_resume`.
 
     Raises:
         RunError: if the folder holds no run, or another process still writes to it.
     """
+    from quorate.runs.hosts_note import read_note
+
     if engines.launched() is not None:
         from quorate.runs import process_worker
 
         return process_worker.resume_under_torchrun(where, progress, data, log)
+    if kept_by := hosts_to_resume(where, hosts):
+        from quorate.runs.engines.hosts import Hosts
+
+        if size is not None:
+            raise RecipeError("a run on --hosts has one worker on each machine", "leave out --workers")
+        return Hosts().with_options(hosts=kept_by).resume(where, data, progress, log)
     facts = run_folder.read(where)
     if run_folder.is_over(where):
         return run_folder.recorded_result(where)
+    if (note := read_note(where)) is not None:
+        log(f"the run continues on this machine; {', '.join(note.hosts)} still keep its earlier state as `{note.name}`")
     chosen, folder = engines.of(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
@@ -179,6 +192,20 @@ def resume(
 
     run = OpenRun(where, recipe, workers, load_again, progress, log, show)
     return _carry_out(chosen, run, {"data": str(folder) if folder else None})
+
+
+def hosts_to_resume(where: Path, hosts: str | None) -> str | None:
+    """Return the machines on which a run is resumed: the given ones, or those that alone have its last checkpoints.
+
+    Returns:
+        Their names, separated by commas; None if the run continues on this machine, or is finished.
+    """
+    from quorate.runs.hosts_note import read_note
+
+    if (where / "run.json").exists() and run_folder.is_over(where):
+        return None
+    note = read_note(where)
+    return hosts or (",".join(note.hosts) if note is not None and not note.copied else None)
 
 
 def load_recipe(path: Path, seed: int | None, workers: int | None, cluster: Path | None = None) -> Recipe:

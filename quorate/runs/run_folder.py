@@ -22,6 +22,7 @@ Files:
     replies/: the replies and the model of each round, if `commitments` of [record] is "replies".
     proof/: the proof that `quorate proof record` writes.
     placement.json: the plan that `quorate place` writes; see `quorate.serving.placement.plan.Placement`.
+    hosts.json: which machines keep an unfinished run of `--hosts`; see `quorate.runs.hosts_note.HostsNote`.
     lock: locked while a process writes to the folder.
 """
 
@@ -50,6 +51,7 @@ from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 
+HOSTS_NOTE = "hosts.json"
 PROOF = "proof"
 """Where `run.json` holds the settings of a proof."""
 SAMPLES = "samples_digest"
@@ -187,6 +189,11 @@ def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) 
     if (out / "run.json").exists():
         raise RunError(
             f"`{out}` already holds a run", f"name another folder with --out, or `quorate resume {typed(out)}`"
+        )
+    if (out / HOSTS_NOTE).exists():
+        raise RunError(
+            f"`{out}` belongs to a run that other machines keep",
+            f"name another folder with --out, or `quorate resume {typed(out)}`",
         )
     try:
         out.mkdir(parents=True, exist_ok=True)

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.state_names import misfit
+from quorate.core.stop_signals import uninterrupted
 from quorate.core.trees import Tree, map_tree
 from quorate.engines import PeerError, Recorder, after
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView
@@ -241,7 +242,8 @@ class ElasticNode(ProcessNode):
             )
         epoch = self._view.epoch
         version = StateVersion(epoch.number, epoch.stamp, step)
-        self.committed.update(version, self._data.samples_used(step), shared, own)
+        with uninterrupted():  # a worker that is stopped saves this state
+            self.committed.update(version, self._data.samples_used(step), shared, own)
         super().commit(step, loss, {**shared, "cursor": torch.tensor([self.committed.position])}, own, metrics)
         self._on_commit(step)
         if self._view.joining:

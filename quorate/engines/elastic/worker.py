@@ -177,6 +177,10 @@ class ElasticWorker:
                     self._reconnect(error)
                 finally:
                     self._leave_epoch()
+        except (KeyboardInterrupt, SystemExit):
+            if self._view is not None and self._view.epoch.rank == 0:
+                self._recorder.save(self.committed)
+            raise
         except (QuorumLost, Unreachable) as error:
             self._recorder.save(self.committed)
             step = self.committed.version.step

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import queue
 import re
-import shlex
 import subprocess
 import sys
 import threading
@@ -18,6 +19,7 @@ from secrets import token_hex
 from typing import Any
 
 from quorate.core.errors import RecipeError, RunError
+from quorate.core.stop_signals import EXIT_STATUSES
 from quorate.core.version import VERSION
 from quorate.engines.hosts.relay import VARIABLE
 
@@ -27,10 +29,33 @@ HERE = ("localhost", "127.0.0.1")
 _NAME = re.compile(r"[A-Za-z0-9_][\w.@:\[\]-]*")  # never an option of ssh
 _CONNECTS = 5  # seconds to connect by ssh
 _STARTS = 30.0  # seconds in which Python starts on a slow machine
-_STOPS = 20.0  # seconds in which a run ends, with its last checkpoint
+_CLOSES = 5.0  # seconds in which a machine goes; a run that is still stopping there does not need the connection
+_ALIVE = 30  # seconds between two of ssh's tests of a connection, of which three may fail
 _ANSWERS = 10.0  # seconds in which it has tried all others
 _CLOCKS = 5.0  # seconds by which clocks may differ unmentioned
 _SIZE = 1 << 44  # bytes of a file
+_BEGINS = "quorate begins"  # on standard error, after what the login shell has printed
+
+
+def login_command(python: str) -> str:
+    """Return the command that starts `quorate.engines.hosts.remote` with this Python, or else with `python3`.
+
+    The user's login shell reads it, and sh, csh and fish all quote differently. So it only starts `sh`, with a script
+    that has no character with a meaning in single quotes: those of the path are octal escapes of `printf`.
+    """
+    path = re.sub(rb"[^\w/.]", lambda found: b"\\%03o" % found[0][0], os.fsencode(python)).decode()
+    return (
+        f'exec sh -c \'echo {_BEGINS} >&2; p=$(printf "{path}"); [ -x "$p" ] || p=python3;'
+        ' exec "$p" -m quorate.engines.hosts.remote\''
+    )
+
+
+def _parse_line(line: bytes) -> dict[str, Any] | None:
+    """Return the JSON object at the end of a line; None if the line is only what a login script has printed."""
+    for start in re.finditer(rb'\{"', line):
+        with suppress(ValueError):
+            return dict(json.loads(line[start.start() :]))
+    return None
 
 
 class Host:
@@ -42,20 +67,23 @@ class Host:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        python = shlex.quote(sys.executable)
-        script = f"p={python}; [ -x $p ] || p=$(command -v python3); exec $p -m quorate.engines.hosts.remote"
-        ssh = ["ssh", "-T", "-o", "BatchMode=yes", "-o", f"ConnectTimeout={_CONNECTS}", "--", name, script]
+        options = ["-o", "BatchMode=yes", "-o", f"ConnectTimeout={_CONNECTS}", "-o", f"ServerAliveInterval={_ALIVE}"]
+        ssh = ["ssh", "-T", *options, "--", name, login_command(sys.executable)]
         command = [sys.executable, "-m", "quorate.engines.hosts.remote"] if name in HERE else ssh
-        self._process = subprocess.Popen(
-            command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C here stops the run there, not the connection
-        )
+        try:
+            self._process = subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                start_new_session=True,  # Ctrl-C here stops the run there, not the connection
+            )
+        except FileNotFoundError as error:
+            raise RunError("--hosts needs `ssh`, which this machine lacks", "install OpenSSH's client") from error
         self._lines: queue.Queue[dict[str, Any] | None] = queue.Queue()
         self._errors: list[str] = []
         self._into: Path | None = None
+        self._failure: RunError | None = None
         self._readers = [threading.Thread(target=each, daemon=True) for each in (self._read, self._read_errors)]
         for each in self._readers:
             each.start()
@@ -65,30 +93,48 @@ class Host:
         """Queue the lines that arrive, and write the files of a run."""
         output = self._process.stdout
         assert output is not None
-        with suppress(ValueError, OSError):
+        greeted = False
+        try:
             while line := output.readline():
-                found = json.loads(line)
+                found = _parse_line(line)
+                if found is None or not (greeted := greeted or {"versions", "token"} <= found.keys()):
+                    continue
                 if "file" in found and self._into is not None:
                     self._write(self._into, str(found["file"]), int(found["size"]))
                 else:
                     self._lines.put(found)
-        self._lines.put(None)
+        except (ValueError, OSError) as error:
+            self._failure = RunError(f"the run's folder can't be copied from `{self.name}`: {error}")
+        finally:
+            self._lines.put(None)
 
     def _write(self, folder: Path, name: str, size: int) -> None:
-        path = (folder / name).resolve()
+        """Receive a file, which is then complete and on the disk, or as it was before."""
+        path, source, digest = (folder / name).resolve(), self._process.stdout, hashlib.sha256()
         if not path.is_relative_to(folder.resolve()) or not 0 <= size < _SIZE:
-            raise ValueError(name)
+            raise ValueError(f"`{name}` is no file of a run")
         path.parent.mkdir(parents=True, exist_ok=True)
-        assert self._process.stdout is not None
-        with path.open("wb") as file:
-            while size and (part := self._process.stdout.read(min(size, 1 << 20))):
-                file.write(part)
-                size -= len(part)
+        assert source is not None
+        partial = path.with_name(f".{path.name}.part")
+        try:
+            with partial.open("wb") as file:
+                while size and (part := source.read(min(size, 1 << 20))):
+                    file.write(part)
+                    digest.update(part)
+                    size -= len(part)
+                file.flush()
+                os.fsync(file.fileno())
+            if source.read(digest.digest_size) != digest.digest():
+                raise ValueError(f"`{name}` has arrived incomplete or changed")
+            partial.replace(path)
+        finally:
+            partial.unlink(missing_ok=True)
 
     def _read_errors(self) -> None:
         assert self._process.stderr is not None
         for line in self._process.stderr:
-            self._errors.append(line.decode(errors="replace").rstrip())
+            text = line.decode(errors="replace").rstrip()
+            self._errors = [] if text.endswith(_BEGINS) else [*self._errors[-20:], text]
 
     def ask(self, **request: Any) -> None:
         """Send a request."""
@@ -108,7 +154,8 @@ class Host:
         except queue.Empty:
             raise RunError(f"`{self.name}` does not answer within {timeout:g} seconds", self._hint) from None
         if found is None:
-            raise self._lost()
+            self._lines.put(None)  # for later calls
+            raise self._failure or self._lost()
         return found
 
     @property
@@ -125,12 +172,35 @@ class Host:
             )
         return RunError(f"`{self.name}` can't be used: {said[:300]}", self._hint)
 
-    def fetch(self, folder: Path) -> None:
-        """Copy the run's folder from there."""
-        self._into = folder
-        self.ask(send=True)
-        while "sent" not in self.answer(None):
+    def request(self, reply: Sequence[str], timeout: float | None, **request: Any) -> dict[str, Any]:
+        """Send a request, and return the next line that has one of the keys `reply`; raises what `answer` does."""
+        self.ask(**request)
+        while not (found := self.answer(timeout)).keys() & reply:
             pass
+        return found
+
+    def open_run(self, name: str) -> dict[str, Any]:
+        """Have the machine work on the run of a name, and return what it has of it.
+
+        Raises:
+            RunError: if it can't keep runs.
+        """
+        found = self.request(("folder", "problem"), _STARTS, open=name)
+        if "problem" in found:
+            raise RunError(
+                f"`{self.name}` can't keep the run: {found['problem']}", "set XDG_STATE_HOME there to a writable folder"
+            )
+        self.facts["kept"] = found
+        return found
+
+    def fetch(self, folder: Path, pattern: str = "**/*") -> None:
+        """Copy the files of the run's folder that match a pattern from there."""
+        self._into = folder
+        self.request(("sent",), None, send=pattern)
+
+    def remove_run(self, copied: Sequence[str]) -> list[str]:
+        """Remove a finished run there; see `quorate.engines.hosts.kept_run.KeptRun.remove`."""
+        return list(self.request(("kept",), _STARTS, remove=copied)["kept"])
 
     def close(self) -> None:
         """Let the machine stop what it does, and go."""
@@ -138,14 +208,14 @@ class Host:
         with suppress(OSError):
             self._process.stdin.close()
         try:
-            self._process.wait(_STOPS if self.facts else 1.0)
+            self._process.wait(_CLOSES if self.facts else 1.0)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
         for reader in self._readers:
             reader.join(1.0)
-        for pipe in (self._process.stdout, self._process.stderr):
-            if pipe is not None:
+        for pipe, reader in zip((self._process.stdout, self._process.stderr), self._readers, strict=True):
+            if pipe is not None and not reader.is_alive():  # a job of a login script may keep it open
                 pipe.close()
 
 
@@ -166,8 +236,9 @@ def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
             raise RecipeError(f"`{name}` is no name of a machine", "--hosts office1,user@office2")
     if len(set(names)) < len(names) or len(names) < 2:
         raise RecipeError(f"--hosts takes two machines or more, each once; got {', '.join(names)}", "--hosts one,two")
-    hosts = [Host(name) for name in names]
+    hosts: list[Host] = []
     try:
+        hosts.extend(map(Host, names))
         until = time.monotonic() + _STARTS
         for host in hosts:
             host.facts = host.answer(max(0.1, until - time.monotonic()))
@@ -270,19 +341,32 @@ def _make_detours(hosts: Sequence[Host], log: Log) -> None:
         log(f"`{a.name}` and `{b.name}` can't connect directly: their messages go through `{first.name}`")
 
 
-def run(hosts: Sequence[Host], recipe: Mapping[str, str | None], out: Path, steps: Callable[[int], None]) -> None:
+def run(
+    hosts: Sequence[Host],
+    recipe: Mapping[str, str | None],
+    out: Path,
+    steps: Callable[[int], None],
+    log: Log = lambda text: None,
+) -> None:
     """Run a recipe with one rank on each machine, and copy the run's folder from the first one.
 
     Args:
+        hosts: after `Host.open_run`; otherwise the run gets a new name there.
         recipe: its `name`, its text as `recipe`, the `folder` of the files that it names, which must be at the same
-            path on all machines, and `data`, the folder of data sets on each; None: as its environment says.
+            path on all machines, and `data`, the folder of data sets on each; None: as its environment says. Without a
+            text, the run that the machines keep is resumed.
         out: the run's folder here, also of a run that has failed or was stopped.
         steps: is called with the number of steps done.
+        log: is called with what the first worker has printed, unless the run has failed.
 
     Raises:
-        KeyboardInterrupt: after Ctrl-C, once the workers have ended.
+        KeyboardInterrupt: after a signal here or to a worker, once the workers have ended.
         RunError: with what the machines print if the run fails.
     """
+    name = f"run-{token_hex(4)}"
+    for host in hosts:
+        if "kept" not in host.facts:
+            host.open_run(name)
     first, size = hosts[0], len(hosts)
     for rank, host in enumerate(hosts):
         environment = {
@@ -297,20 +381,39 @@ def run(hosts: Sequence[Host], recipe: Mapping[str, str | None], out: Path, step
         }
         texts = {key: str(value) for key, value in environment.items()}
         host.ask(start={**recipe, "environment": texts})
-    said, stopped = _until_ended(hosts, steps)
-    first.fetch(out)
-    if stopped:
-        raise KeyboardInterrupt
-    if failed := {name: lines for name, (status, lines) in said.items() if status}:
+    said, stop = _until_ended(hosts, steps)
+    failed = {name: lines for name, (status, lines) in said.items() if status and not _is_stopped(status)}
+    if not failed:
+        for line in said[first.name][1]:
+            with suppress(OSError):  # after SIGHUP, the terminal is gone
+                log(line)
+    try:
+        first.fetch(out)
+        first.facts["fetched"] = True
+    except RunError:
+        if stop is None:
+            raise
+    if stop is not None:
+        raise stop
+    if failed:
         errors = dict.fromkeys(line for lines in failed.values() for line in lines[-4:])
         raise RunError("\n".join(errors) or f"the run has failed on {', '.join(failed)}")
+    if any(status for status, _ in said.values()):
+        raise KeyboardInterrupt
 
 
-def _until_ended(hosts: Sequence[Host], steps: Callable[[int], None]) -> tuple[dict[str, tuple[int, list[str]]], bool]:
-    """Wait for the ends of all ranks; Ctrl-C stops them.
+def _is_stopped(status: int) -> bool:
+    """Return whether SIGTERM, SIGHUP or SIGINT has ended a worker, in its training or before."""
+    return status in EXIT_STATUSES or 128 - status in EXIT_STATUSES
+
+
+def _until_ended(
+    hosts: Sequence[Host], steps: Callable[[int], None]
+) -> tuple[dict[str, tuple[int, list[str]]], BaseException | None]:
+    """Wait for the ends of all ranks; a signal stops them.
 
     Returns:
-        Their exit statuses, with what they have printed, and whether they were stopped.
+        Their exit statuses, with what they have printed, and the exception of a signal to this process.
     """
     said = {host.name: list[str]() for host in hosts}
     ended = dict[str, int]()
@@ -322,7 +425,8 @@ def _until_ended(hosts: Sequence[Host], steps: Callable[[int], None]) -> tuple[d
                 if "log" in line:
                     said[host.name].append(str(line["log"]))
                 elif "steps" in line and host is hosts[0]:
-                    steps(int(line["steps"]))
+                    with suppress(OSError):  # after SIGHUP, the terminal is gone
+                        steps(int(line["steps"]))
                 elif "status" in line:
                     ended[host.name] = int(line["status"])
         except RunError as error:
@@ -332,14 +436,15 @@ def _until_ended(hosts: Sequence[Host], steps: Callable[[int], None]) -> tuple[d
     threads = [threading.Thread(target=follow, args=(host,), daemon=True) for host in hosts]
     for thread in threads:
         thread.start()
-    stopped = False
-    while any(thread.is_alive() for thread in threads):
+    stop: BaseException | None = None
+    while True:
         try:
-            time.sleep(0.1)
-        except KeyboardInterrupt:
-            if stopped:
+            while any(thread.is_alive() for thread in threads):
+                time.sleep(0.1)
+            return {name: (ended[name], lines) for name, lines in said.items()}, stop
+        except (KeyboardInterrupt, SystemExit) as error:
+            if stop is not None:
                 raise
-            stopped = True
+            stop = error
             for host in hosts:
                 host.ask(stop=True)
-    return {name: (ended[name], lines) for name, lines in said.items()}, stopped

@@ -1,7 +1,7 @@
 """One machine of a run that another one starts: `python -m quorate.engines.hosts.remote`, by ssh.
 
 Both write lines of JSON, this one to standard output. When standard input ends, because the other machine or the
-connection is gone, it stops what it has started, so that nothing is left behind.
+connection is gone, the run writes a checkpoint and stops. Its folder stays; see `quorate.engines.hosts.kept_run`.
 
 Keys:
     name, versions, seconds, addresses, port, token: the first line: this machine, its clock, its IPv4 address on each
@@ -10,39 +10,43 @@ Keys:
         succeeded.
     relay: a request to forward connections of machines that can't meet, with `token`, `machines` and `third`, as
         `quorate.engines.hosts.relay` describes them; the reply has the port.
+    open: a request to work on the run of this name. The reply has its `folder` here, the names of all kept `runs`,
+        whether it is `finished`, and its workers that are still `running`; or the `problem`.
     start: a request to run a recipe as one rank: `name`, `recipe`, the `folder` of the files that it names, `data` and
-        `environment`.
+        `environment`. Without a `recipe`, the run is resumed.
     log, steps, status: lines that the run prints, the steps done, and its exit status at the end.
     stop: a request to stop the run, as Ctrl-C does.
-    send: a request for the run's folder: for each file a line with `file` and `size`, then its bytes; then `sent`.
+    send: a request for the files of the run's folder that match a pattern: for each a line with `file` and `size`, its
+        bytes, and their SHA-256; then `sent`.
+    remove: a request to remove a finished run, with the names of the files that were copied; `kept` is the reply.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
 from quorate.core.version import VERSION
+from quorate.engines.hosts.kept_run import KeptRun
 from quorate.engines.hosts.relay import Relay
 from quorate.engines.processes.interfaces import address_of
 
 _TIMEOUT = 2.5  # seconds to connect to another machine; Linux repeats the first packet after one
-_GRACE = 15.0  # seconds in which a stopped run may write its last checkpoint
+_GRACE = 600.0  # seconds after which a stopped run is killed; it has a shorter limit of its own
 _POLL = 0.5  # seconds between two looks at the steps done
 
 
@@ -53,7 +57,8 @@ class Machine:
         self._writing = threading.Lock()
         self._run: subprocess.Popen[str] | None = None
         self._relay: Relay | None = None
-        self._folder = Path(tempfile.mkdtemp(prefix="quorate-"))
+        self._kept: KeptRun | None = None
+        self._waiting: threading.Thread | None = None
 
     def serve(self) -> None:
         """Answer requests until standard input ends."""
@@ -77,24 +82,41 @@ class Machine:
                         self._say(errors=_errors(request["peers"]))
                     elif "relay" in request:
                         self._say(relay=self._forward(request["relay"]))
-                    elif "start" in request:
+                    elif "open" in request:
+                        self._open(request["open"])
+                    elif "start" in request and self._kept is not None:
                         listening.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
                         listening.close()  # the first machine's store takes its port
-                        self._start(request["start"])
-                    elif "stop" in request and self._run is not None:
-                        self._run.send_signal(signal.SIGINT)
-                    elif "send" in request:
-                        self._send(self._folder / "run")
+                        self._start(request["start"], self._kept)
+                    elif "stop" in request:
+                        self._ask_to_stop()
+                    elif "send" in request and self._kept is not None:
+                        self._send(self._kept.run, request["send"])
+                    elif "remove" in request and self._kept is not None:
+                        self._say(kept=self._kept.remove(request["remove"]))
             finally:
                 self._stop()
                 if self._relay is not None:
                     self._relay.close()
-                shutil.rmtree(self._folder, ignore_errors=True)
+                if self._kept is not None and self._run is not None:
+                    self._kept.remove_if_empty()
+
+    def on_signal(self, number: int, _: object) -> None:
+        """Stop the run, whose folder the other machine may then fetch; without a run, end."""
+        if self._waiting is None or not self._waiting.is_alive():
+            sys.exit(128 + number)
+        self._ask_to_stop()
 
     def _say(self, **line: Any) -> None:
         with self._writing:
-            sys.stdout.buffer.write(json.dumps(line).encode() + b"\n")
-            sys.stdout.buffer.flush()
+            _write(json.dumps(line).encode() + b"\n")
+
+    def _open(self, name: str) -> None:
+        try:
+            self._kept = KeptRun(name)
+            self._say(**self._kept.describe())
+        except (OSError, ValueError, RuntimeError) as error:
+            self._say(problem=str(error))
 
     def _forward(self, asked: dict[str, Any]) -> int:
         """Start a relay, and return its port."""
@@ -103,40 +125,46 @@ class Machine:
         self._relay = Relay(listening, asked["token"], asked["machines"], third)
         return int(listening.getsockname()[1])
 
-    def _start(self, asked: dict[str, Any]) -> None:
-        """Start the run; threads pass on what it prints, and how it ends."""
-        beside = self._folder / "recipe"  # with links to the files that the recipe may name
-        beside.mkdir()
-        with suppress(OSError):
-            for each in Path(asked["folder"]).iterdir():
-                (beside / each.name).symlink_to(each)
-        recipe = beside / f"{asked['name']}.toml"
-        recipe.unlink(missing_ok=True)
-        recipe.write_text(asked["recipe"])
-        command = [sys.executable, "-m", "quorate", "run", str(recipe), "--out", str(self._folder / "run")]
+    def _start(self, asked: dict[str, Any], kept: KeptRun) -> None:
+        """Start the worker; threads pass on what it prints, and how it ends."""
+        command = [sys.executable, "-m", "quorate", "hosted", str(kept.run)]
         command += ["--data", asked["data"]] if asked["data"] else []
-        self._run = subprocess.Popen(
+        rank, held = int(asked["environment"]["RANK"]), ExitStack()
+        held.enter_context(kept.hold(rank))
+        run = self._run = subprocess.Popen(
             command,
             env=os.environ | asked["environment"],
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE,  # it stops when this closes, so also if this process is killed
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
             errors="replace",
             start_new_session=True,
         )
-        threading.Thread(target=self._watch, args=(self._run,), daemon=True).start()
-        threading.Thread(target=self._count, args=(self._run,), daemon=True).start()
+        kept.note_worker(rank, f"process {run.pid} on {socket.gethostname()}")
+        assert run.stdin is not None
+        with suppress(OSError):  # it has ended, and says why
+            print(json.dumps(asked), file=run.stdin, flush=True)
 
-    def _watch(self, run: subprocess.Popen[str]) -> None:
+        def wait() -> None:  # not in the threads that write, which block if the connection is silently lost
+            with held:
+                run.wait()
+
+        self._waiting = threading.Thread(target=wait, daemon=True)
+        self._waiting.start()
+        threading.Thread(target=self._watch, args=(run, self._waiting), daemon=True).start()
+        threading.Thread(target=self._count, args=(run, kept.run), daemon=True).start()
+
+    def _watch(self, run: subprocess.Popen[str], waiting: threading.Thread) -> None:
         assert run.stderr is not None
         for line in run.stderr:
             self._say(log=line.rstrip("\n"))
-        self._say(status=run.wait())
+        waiting.join()
+        self._say(status=run.returncode)
 
-    def _count(self, run: subprocess.Popen[str]) -> None:
+    def _count(self, run: subprocess.Popen[str], folder: Path) -> None:
         """Pass on the steps done, which grow in the run's folder."""
-        path, last = self._folder / "run" / "metrics.jsonl", 0
+        path, last = folder / "metrics.jsonl", 0
         while run.poll() is None:
             time.sleep(_POLL)
             with suppress(OSError, ValueError, IndexError, KeyError):
@@ -147,36 +175,49 @@ class Machine:
                     last = step
                     self._say(steps=step)
 
-    def _send(self, folder: Path) -> None:
-        files = sorted(each for each in folder.rglob("*") if each.is_file() and not each.is_symlink())
+    def _send(self, folder: Path, pattern: str) -> None:
+        files = [each for each in folder.glob(pattern) if each.is_file() and not each.is_symlink()]
+        files = [each for each in files if each.name != "lock" and each.suffix != ".part"]
         with self._writing:
-            out = sys.stdout.buffer
-            for each in files:
-                size = each.stat().st_size
-                out.write(json.dumps({"file": each.relative_to(folder).as_posix(), "size": size}).encode() + b"\n")
+            for each in sorted(files, key=lambda each: (each.name == "run.json", each)):  # last, as it says "finished"
                 with each.open("rb") as file:
-                    left = size
-                    while left and (part := file.read(min(left, 1 << 20))):
-                        out.write(part)
+                    left, digest = os.fstat(file.fileno()).st_size, hashlib.sha256()
+                    _write(json.dumps({"file": each.relative_to(folder).as_posix(), "size": left}).encode() + b"\n")
+                    while left:
+                        part = file.read(min(left, 1 << 20)) or bytes(min(left, 1 << 20))
+                        _write(part)
+                        digest.update(part)
                         left -= len(part)
-                    out.write(b"\0" * left)
-            out.flush()
+                    _write(digest.digest())
         self._say(sent=len(files))
 
+    def _ask_to_stop(self) -> None:
+        if self._run is not None and self._run.stdin is not None:
+            with suppress(OSError, RuntimeError):  # a signal may interrupt this very call
+                self._run.stdin.close()
+
     def _stop(self) -> None:
-        run = self._run
-        if run is None or run.poll() is not None:
+        if self._run is None or self._waiting is None:
             return
-        run.send_signal(signal.SIGINT)
-        try:
-            run.wait(_GRACE)
-        except subprocess.TimeoutExpired:
-            os.killpg(run.pid, signal.SIGKILL)
+        self._ask_to_stop()
+        self._waiting.join(_GRACE)
+        if self._waiting.is_alive():
+            os.killpg(self._run.pid, signal.SIGKILL)
+            self._waiting.join()
+
+
+def _write(content: bytes) -> None:
+    """Write to standard output, unless the connection is lost."""
+    left = memoryview(content)
+    with suppress(OSError):
+        while left:
+            left = left[os.write(1, left) :]
 
 
 def _requests() -> Iterator[dict[str, Any]]:
     for line in sys.stdin:
-        yield json.loads(line)
+        if line.endswith("\n"):  # otherwise the connection was lost in its middle
+            yield json.loads(line)
 
 
 def _answer(listening: socket.socket, token: bytes) -> None:
@@ -214,4 +255,7 @@ def _torch() -> str:
 
 
 if __name__ == "__main__":
-    Machine().serve()
+    machine = Machine()
+    for each in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(each, machine.on_signal)
+    machine.serve()

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
+from quorate.core import stop_signals
 from quorate.engines.processes.sockets import GroupSockets
 
 _PATIENCE = 1.0  # seconds in which the main thread may end by itself
@@ -22,7 +23,7 @@ _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 
 @contextmanager
 def interruptible(signals: Collection[int] = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)) -> Iterator[None]:
-    """Have signals end the calls within, or at last the process, within seconds.
+    """Have signals end the calls within, or at last the process, within seconds of being no longer deferred.
 
     Args:
         signals: those whose handlers raise an exception.
@@ -49,7 +50,15 @@ def interruptible(signals: Collection[int] = (signal.SIGINT, signal.SIGTERM, sig
 def _watch(reading: socket.socket, signals: Collection[int], ended: threading.Event) -> None:
     """Break off connections, which ends gloo's calls with an error, if a signal has not ended the main thread."""
     while received := reading.recv(1):
-        if received[0] in signals and not ended.wait(_PATIENCE):
+        if received[0] in signals and not _is_deferred(received[0]) and not ended.wait(_PATIENCE):
             GroupSockets({}, set()).shut_down()
             if not ended.wait(_CLOSING):
                 os._exit(_INTERRUPTED)
+
+
+def _is_deferred(number: int) -> bool:
+    """Return whether the run continues to a checkpoint; it sends a further signal if that takes too long."""
+    signals = stop_signals.current(any_thread=True)
+    if signals is None or not signals.deferred or signals.interrupted:
+        return False
+    return not signals.note(number)

@@ -15,6 +15,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import write_json
 from quorate.core.node import Departed
 from quorate.core.parent_process import end_with_parent
+from quorate.core.stop_signals import EXIT_STATUSES
 from quorate.engines import PeerError
 
 _GRACE = 8.0  # seconds in which the others may report their errors, once one has failed
@@ -30,42 +31,69 @@ def launch(commands: Sequence[Sequence[str]], private: Path, may_leave: Collecti
         may_leave: ranks that may be killed without ending the run.
 
     Raises:
+        KeyboardInterrupt: if a signal to this process or to a worker has stopped the run.
         RunError: the root cause, with the rank that failed.
     """
     if sys.platform != "linux":
         raise RunError("real processes need Linux", "--simulate N here, or a Linux container or virtual machine")
     own = {"QUORATE_ERRORS": str(private), _LAUNCHER: str(os.getpid()), "GLOO_SOCKET_IFNAME": "lo"}
-    workers = [subprocess.Popen(command, env=os.environ | own) for command in commands]
+    workers: list[subprocess.Popen[bytes]] = []
     try:
-        while any(worker.poll() is None for worker in workers):
-            if any(_failed(rank, worker, may_leave) for rank, worker in enumerate(workers)):
-                _wait(workers, _GRACE)
-                break
-            time.sleep(0.02)
-    except KeyboardInterrupt:
-        _wait(workers, _GRACE)
+        for command in commands:
+            workers.append(subprocess.Popen(command, env=os.environ | own))
+        _supervise(workers, may_leave)
+    except (KeyboardInterrupt, SystemExit) as stop:
+        for worker in workers:  # the signal may have been for this process only
+            worker.terminate()
+        _supervise(workers, ())
+        for error in (error for error, of_peer in _reported(len(workers), private) if not of_peer):
+            stop.add_note(f"error: {error}")  # such as a full disk
         raise
     finally:
         codes = [worker.poll() for worker in workers]
-        codes = [0 if code is not None and code < 0 and rank in may_leave else code for rank, code in enumerate(codes)]
+        if not all(code in EXIT_STATUSES for code in codes):
+            codes = [0 if _has_left(code) and rank in may_leave else code for rank, code in enumerate(codes)]
         for worker in workers:
             if worker.poll() is None:
                 worker.kill()
                 worker.wait()
+    if any(code in EXIT_STATUSES for code in codes) and all(of_peer for _, of_peer in _reported(len(codes), private)):
+        raise KeyboardInterrupt
     if any(codes):
         raise _root_cause(codes, private)
+
+
+def _supervise(workers: Sequence[subprocess.Popen[bytes]], may_leave: Collection[int]) -> None:
+    """Wait until all workers have ended, or until some seconds after one has failed."""
+    while any(worker.poll() is None for worker in workers):
+        if any(_failed(rank, worker, may_leave) for rank, worker in enumerate(workers)):
+            _wait(workers, _GRACE)
+            break
+        time.sleep(0.02)
+
+
+def _has_left(code: int | None) -> bool:
+    """Return whether a worker was killed, or has ended on SIGTERM or SIGHUP."""
+    return code is not None and (code < 0 or code - 128 in (signal.SIGTERM, signal.SIGHUP))
 
 
 def _failed(rank: int, worker: subprocess.Popen[bytes], may_leave: Collection[int]) -> bool:
     """Return whether a worker has failed in a way that ends the run."""
     code = worker.poll()
-    return bool(code) and not (rank in may_leave and code is not None and code < 0)
+    return bool(code) and not (rank in may_leave and _has_left(code))
 
 
 def _wait(workers: Sequence[subprocess.Popen[bytes]], seconds: float) -> None:
     until = time.monotonic() + seconds
     while any(worker.poll() is None for worker in workers) and time.monotonic() < until:
         time.sleep(0.02)
+
+
+def _reported(size: int, private: Path) -> list[tuple[RunError, bool]]:
+    """Return the errors that workers have reported, each with whether a peer has caused it."""
+    paths = [private / f"error-{rank}.json" for rank in range(size)]
+    found = [json.loads(path.read_text()) for path in paths if path.exists()]
+    return [(RunError(each["problem"], each["hint"]), bool(each["peer"])) for each in found]
 
 
 def _root_cause(codes: Sequence[int | None], private: Path) -> QuorateError:
@@ -75,14 +103,10 @@ def _root_cause(codes: Sequence[int | None], private: Path) -> QuorateError:
         codes: exit codes by rank; None for a rank that the launcher had to kill.
     """
     peers: list[QuorateError] = []
-    for rank in range(len(codes)):
-        path = private / f"error-{rank}.json"
-        if path.exists():
-            reported = json.loads(path.read_text())
-            error = RunError(reported["problem"], reported["hint"])
-            if not reported["peer"]:
-                return error
-            peers.append(error)
+    for error, of_peer in _reported(len(codes), private):
+        if not of_peer:
+            return error
+        peers.append(error)
     for rank, code in enumerate(codes):
         if code is not None and code < 0 and code != -signal.SIGTERM:
             name = signal.Signals(-code).name

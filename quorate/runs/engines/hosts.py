@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
 
-from quorate.core.errors import RecipeError, RunError
-from quorate.runs import run_folder
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.files import typed
+from quorate.core.stop_signals import handle_signals
+from quorate.engines.hosts import cluster
+from quorate.engines.hosts.kept_run import NAME
+from quorate.runs import hosts_note, run_folder
 from quorate.runs.engines import Engine
+from quorate.runs.hosts_note import HostsNote
 from quorate.runs.open_run import Log
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
@@ -24,7 +34,7 @@ class Hosts(Engine):
     def __init__(self, names: Sequence[str] = ()) -> None:
         self.names = tuple(names)
 
-    def with_options(self, hosts: str | None = None, **given: Any) -> Engine:
+    def with_options(self, hosts: str | None = None, **given: Any) -> Hosts:
         """Return the engine for machines whose names are separated by commas."""
         super().with_options(**given)
         return Hosts([each.strip() for each in (hosts or "").split(",") if each.strip()])
@@ -32,24 +42,128 @@ class Hosts(Engine):
     def elsewhere(
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any]:
-        from quorate.engines.hosts import cluster
-
         if not self.names:
             raise RecipeError("the engine `hosts` needs machines", "--hosts office1,office2")
         folder = run_folder.reserved(out, recipe.name)
-        asked = {
-            "name": recipe.name,
-            "recipe": recipe.to_toml(),
-            "folder": str(recipe.folder.resolve()),
-            "data": None if data is None else str(data.resolve()),
-        }
-        with cluster.connected(self.names, log) as hosts:
-            where = ", ".join(f"{host.name} ({host.facts['address']})" for host in hosts)
-            log(f"one worker on each of {where}")
-            try:
-                cluster.run(hosts, asked, folder, lambda steps: progress(steps, {}) if progress is not None else None)
-            except (KeyboardInterrupt, RunError) as error:
-                if (folder / "run.json").exists():
-                    error.add_note(run_folder.state_of(folder))
+        stem = re.sub(r"[^\w.-]+", "_", folder.resolve().name, flags=re.ASCII).lstrip(".-")[:80]
+        note = HostsNote(f"{stem or 'run'}-{token_hex(4)}", self.names)
+        asked = {"name": recipe.name, "recipe": recipe.to_toml(), "folder": str(recipe.folder.resolve())}
+        with handle_signals(), cluster.connected(self.names, log) as hosts:
+            for host in hosts:
+                host.open_run(note.name)
+            with _noted(folder, note, hosts):
+                _train(hosts, asked, folder, note, data, progress, log)
+                return _finish(hosts, folder, log)
+
+    def resume(self, folder: Path, data: Path | None, progress: Progress | None, log: Log) -> dict[str, Any]:
+        """Resume a run that the machines keep, or copy it if they have finished it.
+
+        Args:
+            folder: the run's on this machine; or a new one with the name under which the machines keep the run.
+
+        Raises:
+            RunError: if they have no such run, or it is still running.
+        """
+        before = hosts_note.read_note(folder)
+        if before is None and (folder / "run.json").exists():
+            raise RunError(f"`{folder}` is no run that --hosts has started", "leave out --hosts")
+        note = HostsNote(folder.name if before is None else before.name, self.names)
+        with handle_signals(), cluster.connected(self.names, log) as hosts:
+            kept = [host.open_run(note.name if NAME.fullmatch(note.name) else "_") for host in hosts]
+            _require_stopped(note, kept)
+            if before is None:
+                run_folder.reserved(folder, note.name)
+            with _noted(folder, note, hosts):
+                if finished := [host for host, each in zip(hosts, kept, strict=True) if each["finished"]]:
+                    finished[0].fetch(folder)
+                else:
+                    _train(hosts, {"recipe": None}, folder, note, data, progress, log)
+                return _finish(hosts, folder, log)
+
+
+def _require_stopped(note: HostsNote, kept: Sequence[Mapping[str, Any]]) -> None:
+    """Refuse to resume a run that no machine keeps, or whose workers still run."""
+    if running := sorted({worker for each in kept for worker in each["running"]}):
+        raise RunError(
+            f"the run `{note.name}` is still running: {', '.join(running)}",
+            "wait for its end, or `kill` these processes, which then write a checkpoint; then type this command again",
+        )
+    names = sorted({name for each in kept for name in each["runs"]})
+    if note.name not in names:
+        raise RunError(
+            f"{', '.join(note.hosts)} keep no run `{note.name}`; they keep {', '.join(names) or 'none'}",
+            f"quorate resume NAME --hosts {','.join(note.hosts)}" if names else "begin it again, in another folder",
+        )
+
+
+def _train(
+    hosts: Sequence[cluster.Host],
+    asked: Mapping[str, str | None],
+    folder: Path,
+    note: HostsNote,
+    data: Path | None,
+    progress: Progress | None,
+    log: Log,
+) -> None:
+    where = ", ".join(f"{host.name} ({host.facts['address']})" for host in hosts)
+    log(f"one worker on each of {where}")
+    log(f"if this machine is lost, continue from any other: quorate resume {note.name} --hosts {','.join(note.hosts)}")
+    asked = {**asked, "data": None if data is None else str(data.resolve())}
+    try:
+        cluster.run(hosts, asked, folder, lambda steps: progress(steps, {}) if progress is not None else None, log)
+    except (KeyboardInterrupt, RunError) as error:
+        if not (folder / "run.json").exists() or run_folder.read(folder)["result"] is None:
+            raise
+        if isinstance(error, RunError):  # of a worker without which the others have finished
+            log(error.problem)
+
+
+def _finish(hosts: Sequence[cluster.Host], folder: Path, log: Log) -> dict[str, Any]:
+    """Remove a run from the machines now that its result is here, and return that."""
+    result = run_folder.recorded_result(folder) | {"run": str(folder)}
+    run_folder.update(folder, {"result": result})
+    for host in hosts:
+        try:
+            for path in host.remove_run([each.name for each in folder.glob("*.safetensors")]):
+                log(f"`{host.name}` keeps its part of the model: {path}")
+        except RunError as error:
+            log(f"{error.problem}; there, `{_removal(host)}` removes what is left of the run")
+    (folder / run_folder.HOSTS_NOTE).unlink()
+    return result
+
+
+@contextmanager
+def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iterator[None]:
+    """Hold the run's folder, which says where the run is kept; if it does not finish, copy its checkpoints."""
+    with run_folder.locked(folder):
+        note.write(folder)
+        try:
+            yield
+        except (KeyboardInterrupt, SystemExit, RunError) as error:
+            is_here = hosts[0].facts.get("fetched", False)
+            if is_here and not (folder / "run.json").exists():  # it has not begun: the folder can be used again
+                (folder / run_folder.HOSTS_NOTE).unlink()
+                (folder / "lock").unlink()
                 raise
-        return run_folder.recorded_result(folder) | {"run": str(folder)}
+            if is_here:
+                with suppress(QuorateError):  # then `quorate resume` continues on the machines
+                    _fetch_checkpoints(hosts, folder, note)
+                error.add_note(run_folder.state_of(folder))
+            if is_here and not any((folder / "checkpoints").glob("step-*")):  # the machines keep nothing either
+                (folder / run_folder.HOSTS_NOTE).unlink()
+            else:
+                error.add_note(f"`quorate resume {typed(folder)} --hosts {','.join(note.hosts)}` continues it there")
+                error.add_note(f"on each machine, `{_removal(hosts[0])}` removes what it keeps of the run")
+            raise
+
+
+def _fetch_checkpoints(hosts: Sequence[cluster.Host], folder: Path, note: HostsNote) -> None:
+    """Copy the files of all ranks, so that the run can continue here; parties with columns of their own keep theirs."""
+    if not run_folder.recipe_of(folder).plan(len(hosts)).by_columns:
+        for host in hosts[1:]:
+            host.fetch(folder, "checkpoints/*")
+        replace(note, copied=True).write(folder)
+
+
+def _removal(host: cluster.Host) -> str:
+    return f"rm -r {shlex.quote(host.facts['kept']['folder'])}"

@@ -22,6 +22,8 @@ class Processes(Engine):
     """Starts a process for each rank, which `quorate.runs.process_worker` runs."""
 
     shows_progress: ClassVar[bool] = False
+    own_folder: Path | None = None
+    """Under a launcher, the run's folder on this machine; None: at the same path as on the first one."""
 
     def take_part(
         self, create: Callable[[], Path], recipe: Recipe, data: Path | None, progress: Progress | None
@@ -30,7 +32,7 @@ class Processes(Engine):
             return None
         from quorate.runs import process_worker
 
-        return process_worker.torchrun(create, progress, recipe.processes.timeout, data)[1]
+        return process_worker.torchrun(create, progress, recipe.processes.timeout, data, self.own_folder)[1]
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task; of a launcher's processes, each may have the data of its own rank only."""

@@ -22,6 +22,7 @@ from quorate.runs import run_folder
 from quorate.runs.engines import Engine
 from quorate.runs.open_run import Log, OpenRun, exchange_of, program_of
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.tasks.partitions.iid import iid
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -58,6 +59,7 @@ class Simulator(Engine):
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         recipe, size = run.recipe, run.size
+        run.stop = stop_checkpoint(recipe, size, run.log)
         if recipe.plan(size).federated:
             from quorate.runs.federation import simulation
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch import multiprocessing as processes
 
+from quorate.core import stop_signals
 from quorate.core.errors import DataError
 from quorate.core.parent_process import end_with_parent
 from quorate.core.registry import OwnFiles
@@ -55,14 +56,17 @@ class BackgroundLoader:
         pending = self._pending.pop((seed, stream, tuple(indices.tolist())), None)
         with _reported():
             return (False, None) if pending is None else (True, pending.result())
+        return False, None
 
 
 @contextmanager
 def _reported() -> Iterator[None]:
-    """Raise a DataError if a background process has ended."""
+    """Raise a DataError if a background process has ended, unless the run is being stopped."""
     try:
         yield
     except BrokenProcessPool as error:
+        if stop_signals.is_requested():  # SIGTERM to all processes: this one reads the batches until its checkpoint
+            return
         raise DataError(
             "a background process that reads the training data has ended",
             "was it short of memory? With `num_workers=0` in the DataLoader, there is none",

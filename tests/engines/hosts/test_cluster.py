@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -14,9 +16,11 @@ import pytest
 import quorate
 from quorate.core.errors import RecipeError, RunError
 from quorate.engines.hosts import cluster, remote
+from quorate.engines.hosts.kept_run import KeptRun, kept_runs_folder
 from quorate.runs import engines
 from quorate.runs.recipe.given import recipe_of
-from quorate.runs.run import begin
+from quorate.runs.run import begin, load_recipe, resume, simulate
+from tests.commands import output_of, until, write_signalling
 
 RECIPE = {
     "workers": 2,
@@ -24,6 +28,11 @@ RECIPE = {
     "program": {"name": "synchronous_sgd", "steps": 3, "batch": 4},
     "optimizer": {"name": "sgd", "lr": 0.1},
 }
+
+
+@pytest.fixture(autouse=True)
+def own_state(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 def pretend(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
@@ -45,6 +54,88 @@ def test_a_run_on_several_machines_has_the_result_of_a_simulated_one(tmp_path, m
     simulated = quorate.run(RECIPE, out=tmp_path / "simulated").result
     assert result["parameters_sha256"] == simulated["parameters_sha256"]
     assert quorate.load(tmp_path / "run").model is not None
+    assert list(kept_runs_folder().iterdir()) == []
+    assert not (tmp_path / "run" / "hosts.json").exists()
+
+
+SEPARATE = 'printf "Welcome"; XDG_STATE_HOME="$XDG_STATE_HOME/$1 \'s" exec sh -c "$2"'
+"""Each machine has a folder of its own."""
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("without_reports")
+def test_a_run_survives_the_loss_of_the_machine_that_started_it(tmp_path, monkeypatch):
+    # The machine `b` kills the process that has started its ssh when the run's rank 1 asks for it.
+    pretend(tmp_path, monkeypatch, f"export STARTER=$PPID; {SEPARATE}")
+    recipe = write_signalling(tmp_path, "local_sgd")  # each worker has state of its own
+    task = tmp_path / "blobs.py"
+    task.write_text(task.read_text().replace('"parent": os.getppid()', '"parent": int(os.environ["STARTER"])'))
+    status, _, err = output_of("run", recipe, "--hosts", "a,b", "--out", tmp_path / "run", SIGNAL="1 parent SIGKILL")
+    assert status == -9
+    name = json.loads((tmp_path / "run" / "hosts.json").read_text())["name"]
+    assert f"quorate resume {name} --hosts a,b" in err
+    for host in "ab":
+        with monkeypatch.context() as there:
+            there.setenv("XDG_STATE_HOME", str(tmp_path / "state" / f"{host} 's"))
+            until(lambda: not KeptRun(name).describe()["running"])
+            (kept,) = (KeptRun(name).run / "checkpoints").iterdir()
+            assert 4 <= int(kept.name[5:13]) < 60
+    with pytest.raises(RunError, match=f"a, b keep no run `other`; they keep {name}"):
+        resume(tmp_path / "other", hosts="a,b")
+    result = resume(tmp_path / "elsewhere" / name, hosts="b,a")
+    expected = simulate(load_recipe(recipe, None, None), 2, tmp_path / "simulated")
+    assert result["parameters_sha256"] == expected["parameters_sha256"]
+    assert list((tmp_path / "state").glob("*/quorate/hosts/*")) == []
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("without_reports")
+def test_a_stopped_run_continues_on_this_machine_with_the_state_of_all_workers(tmp_path, monkeypatch):
+    pretend(tmp_path, monkeypatch, SEPARATE)
+    recipe, run = write_signalling(tmp_path, "local_sgd"), tmp_path / "run"
+    status, _, err = output_of("run", recipe, "--hosts", "a,b", "--out", run, SIGNAL="1 parent SIGHUP")
+    assert status == 130, err
+    assert "with a checkpoint of step" in err
+    assert "--hosts a,b` continues it there" in err
+    expected = simulate(load_recipe(recipe, None, None), 2, tmp_path / "simulated")
+    assert resume(run)["parameters_sha256"] == expected["parameters_sha256"]
+
+
+@pytest.mark.parametrize("name", ["my env", 'it\'s "$HOME" `x` !1 %s \\n\\', "né\nx*"])
+def test_all_login_shells_start_a_python_with_any_path(name, tmp_path):
+    python = tmp_path / name / "python"
+    python.parent.mkdir()
+    python.write_text('#!/bin/sh\necho "$@"\n')
+    python.chmod(0o755)
+    for shell in filter(shutil.which, ("sh", "dash", "bash", "zsh", "tcsh", "fish")):
+        found = subprocess.run([shell, "-c", cluster.login_command(str(python))], capture_output=True, check=True)
+        assert found.stdout.endswith(b"-m quorate.engines.hosts.remote\n"), shell
+
+
+@pytest.mark.processes
+def test_what_a_login_script_prints_is_skipped(tmp_path, monkeypatch):
+    banner = r"""printf '1\n{"file": 2}\n[3]\n\377 {"no newline'; printf 'Welcome' >&2"""
+    pretend(tmp_path, monkeypatch, f'{banner}; exec sh -c "$2"')
+    host = cluster.Host("office")
+    try:
+        assert host.answer(200)["versions"]["quorate"] == cluster.VERSION
+        host._process.kill()
+        with pytest.raises(RunError, match="`office` can't be used: the connection is lost"):
+            host.answer(200)
+    finally:
+        host.close()
+
+
+def test_a_file_that_arrives_incomplete_replaces_nothing(tmp_path, monkeypatch):
+    lines = r"""echo '{"versions": 1, "token": 1}'; read request; printf '{"file": "model", "size": 9}\nhalf'"""
+    pretend(tmp_path, monkeypatch, lines)
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "model").write_text("before")
+    host = cluster.Host("office")
+    with pytest.raises(RunError, match="`model` has arrived incomplete"):
+        host.fetch(tmp_path / "run")
+    host.close()
+    assert {each.name: each.read_text() for each in (tmp_path / "run").iterdir()} == {"model": "before"}
 
 
 @pytest.mark.parametrize(

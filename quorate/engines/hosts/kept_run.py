@@ -1,0 +1,94 @@
+"""What a machine keeps of a run that another one has started by ssh, until that one has copied the result."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Collection
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any
+
+from quorate.core import locks
+
+NAME = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
+"""Of a kept run."""
+
+
+def kept_runs_folder() -> Path:
+    """Return the folder with all runs that this machine keeps; unlike a temporary one, it survives a restart."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "quorate" / "hosts"
+
+
+class KeptRun:
+    """The folder of one run on this machine; machines with a common home folder share it.
+
+    Raises:
+        ValueError: if the name is not that of a run.
+    """
+
+    def __init__(self, name: str) -> None:
+        if not NAME.fullmatch(name):
+            raise ValueError(f"`{name}` is no name of a run")
+        self.folder = kept_runs_folder() / name
+        self.run = self.folder / "run"
+        """The run's folder, as `quorate.runs.run_folder` describes it."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return what this machine has; see `open` in `quorate.engines.hosts.remote`.
+
+        Raises:
+            OSError: if it can't keep runs.
+        """
+        root = self.folder.parent
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not os.access(root, os.W_OK):
+            raise PermissionError(f"`{root}` is not writable")
+        facts = {}
+        with suppress(OSError, ValueError):
+            facts = json.loads((self.run / "run.json").read_text())
+        return {
+            "folder": str(self.folder),
+            "runs": sorted(each.parent.parent.name for each in root.glob("*/run/run.json")),
+            "finished": facts.get("result") is not None,
+            "running": self._running(),
+        }
+
+    def hold(self, rank: int) -> AbstractContextManager[None]:
+        """Return the lock that shows that a worker is running."""
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return locks.locked(self.folder / f"worker-{rank}")
+
+    def note_worker(self, rank: int, worker: str) -> None:
+        """Write down which process a rank is, for whoever finds its lock held."""
+        (self.folder / f"worker-{rank}").write_text(worker)
+
+    def _running(self) -> list[str]:
+        found = []
+        for path in sorted(self.folder.glob("worker-*")):
+            try:
+                with locks.locked(path, shared=True, wait=False):
+                    pass
+            except BlockingIOError:
+                found.append(path.read_text())
+            except FileNotFoundError:  # another machine has just removed the folder
+                pass
+        return found
+
+    def remove_if_empty(self) -> None:
+        """Remove the folder if it holds neither a checkpoint nor a model, and no worker runs."""
+        with suppress(OSError):
+            if not self._running() and not any(self.run.rglob("*.safetensors")):
+                shutil.rmtree(self.folder, ignore_errors=True)
+
+    def remove(self, copied: Collection[str]) -> list[str]:
+        """Remove a finished run, but for parts of the model that are nowhere else, whose paths are returned.
+
+        Args:
+            copied: names of the files of which the other machine has a copy.
+        """
+        own = [str(each) for each in sorted(self.run.glob("*.safetensors")) if each.name not in copied]
+        shutil.rmtree(self.run / "checkpoints" if own else self.folder, ignore_errors=True)
+        return own
