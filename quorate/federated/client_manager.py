@@ -79,7 +79,8 @@ class ClientManager:
         )
         self._audits = audits_of(server, clients, settings.audits / replies, settings.tolerance)
         self._round = 0
-        self._anew: tuple[int, int] = tuple(json.loads(server.noted(ATTEMPT) or "[0, 0]"))  # a round, and its attempts
+        noted = None if self._secure is None else server.noted(ATTEMPT)
+        self._anew: tuple[int, int] = tuple(json.loads(noted or "[0, 0]"))  # a round, and how often it has begun anew
         self._returned = False  # clients have had time to reconnect after a restart of the server
         self._reported = set[int]()  # clients whose facts are known
         self._vain, self._vain_since, self._seen = 0, 0.0, list[float | None]()
