@@ -196,6 +196,7 @@ def prices():
     return Task(lambda: nn.Linear(1, 1), functional.mse_loss, data, data)
 
 
+@pytest.mark.integration
 def test_a_loss_beyond_the_range_of_the_sum_is_reported_as_unknown(tmp_path):
     whole = WHOLE | {"task": {"name": "tests.programs.test_protected:prices"}, "partition": {"name": "iid"}}
     whole |= {"optimizer": {"name": "sgd", "lr": 1e-4}, "program": WHOLE["program"] | {"rounds": 1}}
@@ -204,6 +205,7 @@ def test_a_loss_beyond_the_range_of_the_sum_is_reported_as_unknown(tmp_path):
     assert (line["train_loss"], line["loss_out_of_range"]) == (None, 4)
 
 
+@pytest.mark.integration
 def test_a_round_whose_sum_is_lost_is_not_logged_as_accepted(tmp_path, monkeypatch):
     recover = KeyHolders.recover
 
@@ -220,6 +222,7 @@ def test_a_round_whose_sum_is_lost_is_not_logged_as_accepted(tmp_path, monkeypat
     assert lines[1]["unused"] == [{"client": client, "why": why} for client in lines[1]["asked"]]
 
 
+@pytest.mark.integration
 def test_a_sum_whose_weights_would_round_to_nothing_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(WeightUnit, "_choose", lambda unit, selected: 2.0**30)
     program = {"name": "fed_buff", "rounds": 9, "concurrency": 5, "buffer": 3, "batch": 20}
