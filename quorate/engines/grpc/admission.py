@@ -5,7 +5,17 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from quorate.engines.grpc.protocol import COLUMNS, FILE, LIMIT, PROTECTED_BUFFERS, PROTOCOL, SETTING, Hello, differing
+from quorate.engines.grpc.protocol import (
+    CLASSES,
+    COLUMNS,
+    FILE,
+    LIMIT,
+    PROTECTED_BUFFERS,
+    PROTOCOL,
+    SETTING,
+    Hello,
+    differing,
+)
 
 
 def version_problem(hello: Hello) -> str | None:
@@ -35,6 +45,11 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     allowed = {" ".join(name.split()[:1]) for name in own.keys() & limits.keys()}
     if differ := [key for key in differing(*both) if key not in allowed]:
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}"[:1000]
+    if CLASSES in fingerprints and hello.facts.get(CLASSES, fingerprints[CLASSES]) != fingerprints[CLASSES]:
+        return (
+            "its data have other classes than the server's, so that it would number them differently: list all classes"
+            ' in [task] of the recipe, as in features = [{name = "label", kind = "category", categories = ["a", "b"]}]'
+        )
     if PROTECTED_BUFFERS in fingerprints and hello.facts.get(PROTECTED_BUFFERS) != fingerprints[PROTECTED_BUFFERS]:
         return (
             "its version of quorate protects running statistics, such as BatchNorm's, in another way: install the"

@@ -34,6 +34,8 @@ COLUMNS = "columns"
 """The fact in `Hello` that is a fingerprint of the names of the table's columns."""
 COMPARES = f"{COLUMNS} and values"
 """The fact in `Hello` that a client can compare its data with the server's; others are not sent `DataDescription`."""
+CLASSES = f"{COLUMNS} of classes"
+"""The fact in `Hello` that is a fingerprint of the names of the classes; earlier servers ignore it by its prefix."""
 PROTECTED_BUFFERS = "protected buffers"
 """The fact in `Hello` that is the number of words in which a client protects each running statistic; earlier versions
 than 0.3 lack it."""

@@ -177,6 +177,11 @@ def largest_epsilon(spent: Mapping[str, Mapping[Release, float]], delta: float) 
     return largest
 
 
+def is_within(releases: Mapping[Release, float], delta: float, limit: float) -> bool:
+    """Return whether the epsilon of releases is at most a limit; it is computed only if a quick bound is above it."""
+    return _upper_bound(releases, delta) <= limit or epsilon(releases, delta) <= limit
+
+
 def _upper_bound(releases: Mapping[Release, float], delta: float) -> float:
     """Return an upper bound of the epsilon of releases, by Renyi differential privacy; inf if there is no quick one."""
     used = normalized(releases)

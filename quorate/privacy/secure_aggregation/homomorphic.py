@@ -95,6 +95,10 @@ class Homomorphic:
         if cohort > (most := min(clients, MOST_TERMS)):
             raise RecipeError(f"a sum of {cohort} encrypted updates is too large", f"at most {most} updates")
 
+    def count_colluders(self, clients: int) -> int:
+        """Return how many key holders can read an update if they give their secrets to the server."""
+        return self._numbers(clients)[1]
+
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, holders and colluding parties can read."""
         n, t = self._numbers(clients)

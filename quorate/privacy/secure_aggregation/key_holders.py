@@ -93,6 +93,10 @@ class KeyHolders:
                 f"holders = {min(5, clients)}",
             )
 
+    def count_colluders(self, clients: int) -> int:
+        """Return how many key holders can read an update if they give their secrets to the server."""
+        return self._numbers(clients)[1]
+
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, holders and colluding parties can read."""
         n, t = self._numbers(clients)

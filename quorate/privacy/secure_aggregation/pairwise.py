@@ -93,6 +93,10 @@ class Pairwise:
                 f"threshold = {2 * holders // 3 + 1}",
             )
 
+    def count_colluders(self, clients: int) -> int:
+        """Return how many neighbours can read an update if they give their secrets to the server."""
+        return self._numbers(clients)[1]
+
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, clients and colluding parties can read."""
         holders, threshold = self._numbers(clients)

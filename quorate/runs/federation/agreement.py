@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core.version import VERSION
 from quorate.engines.grpc.data_comparison import Compare
-from quorate.engines.grpc.protocol import COLUMNS, COMPARES, FILE, LIMIT, PROTECTED_BUFFERS, SETTING
+from quorate.engines.grpc.protocol import CLASSES, COLUMNS, COMPARES, FILE, LIMIT, PROTECTED_BUFFERS, SETTING
 from quorate.federated.client import Client
 from quorate.federated.round_settings import least_samples
 from quorate.privacy.fixed_point import MultiplePrecision
@@ -99,9 +99,13 @@ def _compared(recipe: Recipe) -> dict[str, Any]:
 
 
 def columns_of(task: Task) -> dict[str, float]:
-    """Return a number for the names of the columns in a task's data frames, and their order; {} without data frames."""
+    """Return a number for the names of the columns in a task's data frames, and one for its classes, if it has any."""
     names = task.train.columns or task.test.columns
-    return {COLUMNS: _number([name.strip().lower() for name in names])} if names else {}
+    found = {COLUMNS: _number([name.strip().lower() for name in names])} if names else {}
+    features = task.settled.get("features")
+    if isinstance(features, list) and features and (classes := features[-1].get("categories")):
+        found[CLASSES] = _number([name.strip().lower() for name in classes])
+    return found
 
 
 def description_of(task: Task, recipe: Recipe) -> Description | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath, PureWindowsPath
@@ -56,8 +57,10 @@ def require_harmless(text: str) -> None:
 
 
 def own_code(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield place and value of each `module:part` or `file.py:part` in any setting that is not plain text."""
-    return ((place, value) for place, value in _strings("", whole, (*_TEXTS, *_PATHS)) if ":" in value)
+    """Yield place and value of each `module:part` or `file.py:part` outside plain text, and of each program to run."""
+    for place, value in _strings("", whole, (*_TEXTS, *_PATHS)):
+        if ":" in value or (place.endswith(".python") and not re.fullmatch(r"python[0-9.]*", value)):
+            yield place, value
 
 
 def files_outside(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -90,6 +90,12 @@ class Subject:
         sent = self.site.home / "sent.jsonl"
         if sent.exists() and (lost := len(sent.read_bytes().splitlines()) - len(self.site.sent())) > 0:
             texts.append(f"The list of sent messages is incomplete: {sent} has {page.number(lost, 'damaged line')}.")
+        if restored := self.site.list_restorations():
+            texts.append(
+                f"On {page.day(restored[-1])}, this site's records were found to be older than its privacy account, as"
+                " after a backup is restored. Trainings and messages from before that day may be missing or incomplete"
+                " here. The total epsilon includes them."
+            )
         texts += [f"The record of a training is damaged, and left out: {each}." for each in self.site.list_damaged()]
         return page.warning(" ".join(texts)) if texts else ""
 
@@ -118,7 +124,8 @@ class Subject:
             for name, used, limit in zip(names, (spent.total, spent.year), limits, strict=True)
         ]
         charged = {each.training for each in entries}
-        without = dict.fromkeys(each.name for each in self.site.trainings() if each.started and each.id not in charged)
+        uncharged = {each.get("training") for each in self.site.sent()} - charged
+        without = dict.fromkeys(each.name for each in self.site.trainings() if each.id in uncharged)
         notes = [f"This site has counted these figures itself, at a delta of {delta:g}."] if charged else []
         notes += [f"Not contained, since nothing limits their epsilon: {', '.join(without)}."] if without else []
         return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(" ".join(notes))

@@ -18,6 +18,7 @@ from quorate.sites.site.exit_gate import OWN_NOISE, SERVER_NOISE
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _LISTED = 100  # messages that are printed; the file beside the page holds all
+_OF_SEQUENCES = ("language_model", "tiny_gpt", "shakespeare")  # tasks whose samples are no rows
 _GUESSING = 0.5  # share of right answers about membership
 
 
@@ -87,9 +88,12 @@ def _data(found: Processing) -> str:
     people = "not counted: the rules name no column that tells people apart (person)"
     rows = [
         ("Kind of task", training.task),
-        ("Rows that were trained on", units.count(training.rows)),
+        (
+            "Sequences of text that were trained on" if training.task in _OF_SEQUENCES else "Rows that were trained on",
+            units.count(training.rows),
+        ),
         ("People", people if training.people is None else units.count(training.people)),
-        ("Columns", ", ".join(training.columns) or "none: the data are no table"),
+        ("Columns that the task could read", ", ".join(training.columns) or "none: the data are no table"),
     ]
     counted = [each["people"] for each in found.messages if each.get("people")]
     if counted:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from secrets import token_hex
@@ -118,14 +118,18 @@ def _kind(entry: Entry) -> str:
     return hashlib.sha256(entry.model_dump_json(exclude=_COUNTS).encode()).hexdigest()[:12]
 
 
+def compute_floors(entries: Sequence[Entry]) -> Spent:
+    """Return what version 0.3 counted as spent, below which the account does not go."""
+    floor = max((each.at_least for each in entries), default=0.0)
+    return Spent(floor, max((each.at_least for each in entries if not each.is_recent), default=0.0))
+
+
 def compute_spent(entries: Iterable[Entry], delta: float) -> Spent:
     """Return the epsilon of entries at a delta."""
     everything = list(entries)
-    recent = [each for each in everything if each.is_recent]
-    floor = max((each.at_least for each in everything), default=0.0)
-    old_floor = max((each.at_least for each in everything if not each.is_recent), default=0.0)
-    year = max(floor - old_floor, epsilon(compose(each.cost for each in recent), delta))
-    total = max(floor, year, epsilon(compose(each.cost for each in everything), delta))
+    floors = compute_floors(everything)
+    year = max(floors.year, epsilon(compose(each.cost for each in everything if each.is_recent), delta))
+    total = max(floors.total, year, epsilon(compose(each.cost for each in everything), delta))
     return Spent(total, total - year)
 
 

@@ -66,7 +66,7 @@ class AccountCopies:
             at_home = parse(account.path.read_bytes()) if account.path.exists() else {}
             account.add(old)
             if account.read() != merge(at_home or {}, old):
-                self._log(Problem(f"the privacy account in the home was incomplete; its copy `{copy}` completes it"))
+                self._note_restoration(f"in the home was incomplete; its copy `{copy}` completes it")
         except QuorateError as error:
             self._note_problem(error)
 
@@ -104,10 +104,21 @@ class AccountCopies:
         try:
             entries = parse(self._received) if self._received else None
             if entries and Account(self._site.home, self.local).add(entries):
-                self._log(Problem("the privacy account on this machine was incomplete; the server's copy completes it"))
+                self._note_restoration("on this machine was incomplete; the server's copy completes it")
             self._deposited = self._received
         except QuorateError as error:
             self._note_problem(error)
+
+    def _note_restoration(self, how: str) -> None:
+        """Record that the home is older than the account, and that trainings have begun of which it does not know."""
+        self._site.note_restoration()
+        days = dict[str, str]()
+        for entry in sorted(Account(self._site.home).read().values(), key=lambda each: each.day):
+            days.setdefault(entry.training, f"{entry.day}T00:00:00+00:00")
+        for training in self._site.trainings():
+            if training.id in days and not training.started:
+                self._site.save(training.model_copy(update={"started": days[training.id], "accounted": True}))
+        self._log(Problem(f"the privacy account {how}"))
 
     def _note_problem(self, error: QuorateError) -> None:
         background.report(_NAME, background.describe(error), self._log)

@@ -267,6 +267,10 @@ class Attendant:
 
     def _not_offered(self, training: Training, before: bool) -> None:
         """Take note that a training is over, or was cancelled; if it runs here, `_train` does so."""
+        if training.state == "offered" and training.decided_by == "rules" and training.why and not training.started:
+            training.state = "refused"  # and waited to be checked again
+            self.site.save(training)
+            return
         if training.state in ("offered", "asked", "accepted"):
             training.state, training.why = "cancelled", "the server does not offer it any more"
         elif training.state == "training" and not before:  # it was over when this process began
@@ -377,6 +381,13 @@ class Attendant:
         elif ended.state == "ended":
             accuracy = ended.measures.get("accuracy")
             self._log("ended" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"), ended)
+        if ended.state in ("ended", "failed", "refused") and not self._has_report(ended):  # its process had no time
+            await asyncio.to_thread(work.write_report, self._place, ended.id)
+
+    def _has_report(self, training: Training) -> bool:
+        """Return whether the officer's report on a training was written after the training's last change."""
+        report, record = self.site.report(training), self.site.recipe(training.id).with_suffix(".json")
+        return report.exists() and report.stat().st_mtime_ns >= record.stat().st_mtime_ns
 
     def _still_hold(self, rules: Rules) -> bool:
         """Return whether the site's rules are still those under which a training runs."""
@@ -398,5 +409,3 @@ class Attendant:
                 training.state, training.why, training.ended = "failed", f"{what}, {failures} times", now()
             self._log(Problem(training.why or f"{what}; it begins again"), training)
         self.site.save(training)
-        if training.state in ("ended", "failed"):
-            work.write_report(self._place, training.id)

@@ -112,6 +112,10 @@ class SiteGate(ExitGate):
             raise RuleBroken(violations.UNPROTECTED)
         if protected is not None and protected.settings.min_clients < rules.min_sites:
             raise RuleBroken(f"`min_sites = {rules.min_sites}`, and sums may have {protected.settings.min_clients}")
+        if protected is not None and (
+            weak := next(violations.of_protocol(protected.protocol, clients.size, rules), "")
+        ):
+            raise RuleBroken(weak)
         if is_counting(recipe):
             self._clients, self._usage, self._counts_are_paid = clients, self._rows, False
             return clients

@@ -5,27 +5,31 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from quorate.federated.private_updates import steps_of
-from quorate.privacy.differential.accounting import Release, epsilon
+from quorate.privacy.differential.accounting import Release, is_within
 from quorate.privacy.differential.ledger import Charge
 from quorate.runs.federation.private_counts import charges as count_charges
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import costs
-from quorate.sites.site.account import Entry, compute_spent, today
+from quorate.sites.site.account import Entry, compute_floors, today
 from quorate.sites.site.rules import Rules
 
 
 def describe_excess(entries: Iterable[Entry], rules: Rules) -> str:
     """Return the limit that an account exceeds, as "`epsilon_total = 3`"; "" if it exceeds none."""
-    if not rules.limits_epsilon:
-        return ""
-    spent = compute_spent(entries, rules.delta)
-    for name, limit, value in (
-        ("epsilon_total", rules.epsilon_total, spent.total),
-        ("epsilon_year", rules.epsilon_year, spent.year),
+    everything = list(entries)
+    recent = [each for each in everything if each.is_recent]
+    floors = compute_floors(everything)
+    for name, limit, chosen, floor in (
+        ("epsilon_total", rules.epsilon_total, everything, floors.total),
+        ("epsilon_year", rules.epsilon_year, recent, floors.year),
     ):
-        if limit is not None and not value <= limit * (1 + 1e-12):
+        if limit is not None and (floor > limit or not _is_within(chosen, rules.delta, limit)):
             return f"`{name} = {limit:g}`"
     return ""
+
+
+def _is_within(entries: Sequence[Entry], delta: float, limit: float | None) -> bool:
+    return limit is None or is_within(costs.compose(each.cost for each in entries), delta, limit)
 
 
 class Forecast:
@@ -51,13 +55,11 @@ class Forecast:
         affordable = self._count_updates(lambda entries: not describe_excess(entries, rules))
         if affordable == self.rounds:
             return "", ""
-
-        def is_within_recipe(entries: Sequence[Entry]) -> bool:
-            spent = epsilon(costs.compose(each.cost for each in entries), privacy.delta)
-            return privacy.max_epsilon is None or spent <= privacy.max_epsilon
-
         share = min(1.0, cohort / self._recipe.workers) if isinstance(cohort, int) and cohort > 0 else 1.0
-        expected = min(round(share * self.rounds), self._count_updates(is_within_recipe))
+        expected = min(
+            round(share * self.rounds),
+            self._count_updates(lambda entries: _is_within(entries, privacy.delta, privacy.max_epsilon)),
+        )
         limit = describe_excess(self.extend(affordable + 1), rules)
         text = f"{limit} at `delta = {rules.delta:g}` leaves room for {affordable} of its {self.rounds} rounds"
         return (text, "") if affordable < max(1, expected) else ("", f"{text}; this site leaves after them")

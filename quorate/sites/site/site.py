@@ -8,6 +8,7 @@ Files:
         `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
         `protection`.
     account.json: the privacy account; see `quorate.sites.site.account`.
+    restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
 """
 
@@ -161,6 +162,14 @@ class Site:
     def note_sent(self, training: str, **facts: Any) -> None:
         """Add a reply to the list of what has left this site."""
         append_line(self.home / "sent.jsonl", json.dumps({"time": now(), "training": training, **facts}))
+
+    def note_restoration(self) -> None:
+        """Record that the home has turned out to be older than its privacy account."""
+        append_line(self.home / "restorations.jsonl", json.dumps({"time": now()}))
+
+    def list_restorations(self) -> list[str]:
+        """Return the times at which the home has turned out to be older than its privacy account."""
+        return [str(each.get("time", "")) for each in read_lines(self.home / "restorations.jsonl")]
 
     def events(self) -> Sequence[dict[str, Any]]:
         """Return what happened, the oldest first."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError
+from quorate.federated.private_updates import privacy_of
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
 from quorate.sites.site.costs import server_adds_noise
@@ -78,8 +79,10 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         if not rules.allows_file(name):
             yield f"`files` does not allow `{name}`"
     for name in columns_of(task):
-        if not _allowed(name, rules):
-            yield f"`{'never' if _is_in(name, rules.never) else 'columns'}` does not allow the column `{name}`"
+        if _is_in(name, rules.never):
+            yield f"`never` does not allow the column `{name}`"
+        elif task["name"] == "table" and rules.columns and not _is_in(name, rules.columns):  # others may read none
+            yield f"`columns` does not allow the column `{name}`"
     purpose = recipe.federation.purpose
     if rules.purposes and purpose not in rules.purposes:
         yield f"`purposes` does not include the recipe's, which is {purpose!r}"
@@ -89,7 +92,20 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     if least < rules.min_sites:
         key = "min_clients" if privacy.secure_aggregation else "quorum"
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
+    if (private := privacy_of(recipe.exchange)) is not None and private.protocol is not None:
+        yield from of_protocol(private.protocol, recipe.workers, rules)
     yield from _epsilon(recipe, rules, spent)
+
+
+def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
+    """Yield why a protocol of secure aggregation would let fewer sites help the server to an update than a sum does.
+
+    A protocol's default settings are always accepted, and so is one of the user's own code.
+    """
+    if hasattr(protocol, "count_colluders"):
+        chosen, usual = protocol.count_colluders(clients), type(protocol)().count_colluders(clients)
+        if chosen < min(usual, rules.min_sites - 1):
+            yield f"`min_sites = {rules.min_sites}`, and the server could read updates with the help of {chosen}"
 
 
 def epsilon_of(recipe: Recipe) -> float | None:
@@ -114,7 +130,7 @@ def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
             yield f"`{name} = {limit:g}`, and the recipe has no noise, or no `max_epsilon`"
         elif own - before > limit:
             less = f", of which {before:g} is older than a year" if before else ""
-            yield f"`{name} = {limit:g}`, and with this training all may spend {own:g}{less}"
+            yield f"`{name} = {limit:g}`, and the recipe's `max_epsilon` lets all trainings spend {own:g}{less}"
 
 
 def describe_expiry(rules: Rules) -> str:
@@ -140,6 +156,8 @@ def files_of(task: Mapping[str, Any]) -> list[str]:
 
 def columns_of(task: Mapping[str, Any]) -> list[str]:
     """Return the columns that a [task] names."""
+    if "file" in task and not task["file"]:  # it reads folders, and the defaults name no real columns
+        return []
     features = task.get("features")  # of some tasks, their number
     described = features if isinstance(features, list | tuple) else ()
     named = [str(each.get("name", "")) for each in described if isinstance(each, Mapping)]
@@ -154,10 +172,6 @@ def _strings(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
 
 def _is_in(name: str, names: Sequence[str]) -> bool:
     return normal(name) in map(normal, names)
-
-
-def _allowed(name: str, rules: Rules) -> bool:
-    return not _is_in(name, rules.never) and (not rules.columns or _is_in(name, rules.columns))
 
 
 UNABLE = "this site can't take part: "

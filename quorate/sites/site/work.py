@@ -28,7 +28,7 @@ from quorate.runs.federation.client import run_client
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.handshake import training_of
 from quorate.runs.federation.home import private_home
-from quorate.runs.recipe.readers import readers
+from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
@@ -37,7 +37,7 @@ from quorate.sites.site.exit_gate import SiteGate
 from quorate.sites.site.limits import Forecast
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
-from quorate.sites.site.site import Site, Training, now
+from quorate.sites.site.site import Site, Spent, Training, now
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
@@ -149,11 +149,13 @@ def _check_recipe(place: Place, rules: Rules, training: Training) -> Recipe:
     task = recipe.tables["task"]
     training.task, training.purpose = task["name"], recipe.federation.purpose
     training.epsilon, training.readers = violations.epsilon_of(recipe), readers(recipe, recipe.workers)
+    if rules.limits_epsilon:  # which the exit gate withholds
+        training.readers = {who: what.replace(MEASURES, "") for who, what in training.readers.items()}
     named = violations.files_of(task), violations.columns_of(task), list_pretrained_models(task)
     training.named = {key: tuple(each) for key, each in zip(("files", "columns", "models"), named, strict=True) if each}
-    entries = place.open_account().read().values() if rules.limits_epsilon else ()
-    others = [each for each in entries if each.training != training.id]
-    _refuse(list(violations.of_recipe(recipe, rules, compute_spent(others, rules.delta))))
+    entries = place.open_account().read().values() if rules.epsilon_year is not None else ()
+    old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
+    _refuse(list(violations.of_recipe(recipe, rules, Spent(old, old))))
     if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
         _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
     return recipe

@@ -126,4 +126,5 @@ def test_the_servers_copy_completes_the_account_of_a_replaced_machine(tmp_path, 
     shutil.rmtree(site.home)
     assert attend("second") == gaussian(2.0, 3)
     assert "its copy" in log[1]
+    assert len(site.list_restorations()) == 1
     assert "damaged or of another key" in log[2]

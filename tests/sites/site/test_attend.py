@@ -74,3 +74,11 @@ def test_a_persons_refusal_outlasts_a_damaged_record(restarted):
     assert "is damaged" in attendant.site.events()[-1]["text"]
     attendant._hear(Notice(revision=2, trainings=(Offer(id=training.id, name="first", recipe="seed = 1"),)))
     assert [(each.state, each.decided_by) for each in attendant.site.trainings()] == [("refused", "Ada Kern")]
+
+
+def test_a_refusal_stays_one_when_the_server_withdraws_the_training(restarted):
+    attendant = restarted(state="refused", decided_by="rules", why="`files` does not allow `a.csv`")
+    attendant._hear(Notice(revision=2))
+    assert [(each.state, each.why) for each in attendant.site.trainings()] == [
+        ("refused", "`files` does not allow `a.csv`")
+    ]

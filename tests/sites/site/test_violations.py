@@ -69,6 +69,8 @@ def test_a_recipe_within_the_rules_breaks_none(tmp_path):
         ('target = "readmitted"', 'target = "readmitted"\nweights = "old.safetensors"', "parameters from a file"),
         ("secure_aggregation = true", "min_clients = 3", "`secure_aggregation`"),
         ("secure_aggregation = true", "secure_aggregation = true\nmin_clients = 2", "`min_sites = 3`"),
+        ("secure_aggregation = true", 'secure_aggregation = {name = "key_holders", holders = [0]}', "`min_sites = 3`"),
+        ("secure_aggregation = true", 'secure_aggregation = {name = "homomorphic", python = "sh"}', "`code`"),
         ("max_epsilon = 4.0", "", "`epsilon_total = 10`"),
         ("max_epsilon = 4.0", "max_epsilon = 11.0", "`epsilon_total = 10`"),
         ("max_epsilon = 4.0", "max_epsilon = 6.0", "`epsilon_year = 5`"),
@@ -86,7 +88,7 @@ def test_a_broken_rule_is_named(tmp_path, old, new, rule):
 def test_what_was_spent_long_ago_does_not_count_for_this_year(tmp_path):
     recipe = RECIPE.replace("max_epsilon = 4.0", "max_epsilon = 8.0")
     (sentence,) = broken(tmp_path, recipe)
-    assert sentence == "`epsilon_year = 5`, and with this training all may spend 8"
+    assert sentence == "`epsilon_year = 5`, and the recipe's `max_epsilon` lets all trainings spend 8"
     assert broken(tmp_path, recipe, Spent(total=4.0, before=3.5)) == []
 
 
@@ -137,3 +139,10 @@ def test_pretrained_models_are_limited_before_any_is_loaded(tmp_path):
     recipe = RECIPE.replace('name = "table"', 'name = "text"\nmodel = "someone/anything"')
     assert broken(tmp_path, recipe, tasks=("text",), models=("someone/*",)) == []
     assert broken(tmp_path, recipe, tasks=("text",), models=()) == ["`models` does not allow `someone/anything`"]
+
+
+def test_a_task_that_reads_folders_names_no_columns(tmp_path):
+    recipe = RECIPE.replace(
+        'name = "table"\nfile = "patients.csv"\ntarget = "readmitted"', 'name = "text"\nfolder = "a/b"'
+    )
+    assert broken(tmp_path, recipe, tasks=("text",), files=("a",), columns=("age",), never=("label",)) == []
