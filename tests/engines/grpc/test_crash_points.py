@@ -1,11 +1,15 @@
 """The server is killed before a write or send, and started again: nothing may show that it was.
 
 A run has a first round, with the set-up of secure aggregation, a second one, and the final evaluation.
-`pytest -m slow -s` tries all their points, and prints how many there are.
+By default, all points of the second round are tried with central noise, and some with each other kind. This tries all
+points of all kinds, and prints how many there are:
+
+    QUORATE_ALL_CRASH_POINTS=1 pytest -s -m slow tests/engines/grpc/test_crash_points.py
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections import defaultdict
 
@@ -29,6 +33,8 @@ KINDS = {
     "central": NOISY | {"privacy": NOISE, "selection": {"name": "poisson"}},
     "tree": NOISY | {"privacy": NOISE | {"noise": "tree"}},
 }
+ROUNDS = ("first", "second", "evaluation")
+SWEEPS = [(kind, name) for kind in KINDS for name in ROUNDS]
 RESULT_STORED = "REPLACE INTO facts 'prepared'"
 COMMITTED = "REPLACE INTO facts 'commit'"
 
@@ -106,9 +112,12 @@ def test_a_kill_at_some_points_changes_nothing(tmp_path, kind, points):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("round", [0, 1, 2], ids=["first", "second", "evaluation"])
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_kill_at_any_point_changes_nothing(tmp_path, request, kind, round):
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("kind", "name"), SWEEPS if os.environ.get("QUORATE_ALL_CRASH_POINTS") else [("central", "second")]
+)
+def test_a_kill_at_any_point_changes_nothing(tmp_path, request, kind, name):
+    round = ROUNDS.index(name)
     if kind == "homomorphic":
         request.getfixturevalue("openfhe")
     runs, missed = Runs(tmp_path, kind), []
