@@ -32,9 +32,9 @@ from quorate.engines.grpc.protocol import (
 from quorate.engines.grpc.server_storage import PartialReply, stored_reply
 from quorate.engines.grpc.sessions import ClientSession, ClientSessions, SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
-from quorate.network.background import start_task
+from quorate.network.background import describe, start_task
 from quorate.network.frames import MalformedMessage, unframe
-from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 from quorate.network.serialization import byte_ranges, mismatch
 
 _NOT_NEEDED = "the server does not need it any more"
@@ -147,10 +147,13 @@ class Servicer:
         """Return the number and name of a certificate's client; None if it is rejected."""
         try:
             return self._identity.authenticate_client(pem)
-        except QuorateError as error:
+        except AccessDenied as error:
             self._rules.log(Problem(f"a connection was rejected: {error.problem}"))
             stream.close(Refusal(why=error.problem, final=True))
-            return None
+        except (QuorateError, OSError) as error:  # the file may be repaired, so the client tries again
+            self._rules.log(Problem(f"a connection can't be accepted now: {describe(error)}"))
+            stream.close(Refusal(why="it can't read its list of clients", final=False))
+        return None
 
     def _problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""

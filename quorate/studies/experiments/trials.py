@@ -118,7 +118,8 @@ def _find_folder(recipe: Recipe, whole: str, data: Path | None, digests: dict[st
                 part.require_all()
         own = {name: value for name, value in fingerprints(recipe).items() if name.startswith("file")}
         digests[text] = [*(part.digest() if hasattr(part, "digest") else None for part in parts), own]
-    versions = (VERSION, *_COMPATIBLE_VERSIONS)
+    is_private = recipe.privacy.noise_multiplier or recipe.privacy.example_clip_norm  # 0.3's epsilon may be too small
+    versions = (VERSION,) if is_private else (VERSION, *_COMPATIBLE_VERSIONS)
     keys = [to_json([_FORMAT, version, torch.__version__, digests[text], whole]) for version in versions]
     folders = [TRIALS / f"{recipe.name}-{hashlib.sha256(key.encode()).hexdigest()[:_DIGITS]}" for key in keys]
     return next((folder for folder in folders if (folder / "run.json").is_file()), folders[0])

@@ -245,6 +245,23 @@ def test_revoked_and_foreign_certificates_are_rejected(tmp_path):
     assert rounds(tmp_path / "run")[0]["accepted"] == [0, 1, 2]
 
 
+def test_clients_try_again_while_the_list_of_clients_is_damaged(tmp_path):
+    own = create_identities(tmp_path, 3)
+    whole = (own / "federation.json").read_bytes()
+
+    async def main() -> None:
+        async with lab(tmp_path, recipe(rounds="rounds = 1"), own) as it:
+            (own / "federation.json").write_bytes(whole[:50])
+            joining = asyncio.gather(*(it.join(number) for number in range(3)))
+            while not joining.done() and not any("can't be accepted now" in line for line in it.log):
+                await asyncio.sleep(0.01)
+            (own / "federation.json").write_bytes(whole)
+            await asyncio.gather(joining, it.server)
+
+    run(main)
+    assert rounds(tmp_path / "run")[0]["accepted"] == [0, 1, 2]
+
+
 def test_a_client_with_another_recipe_is_rejected_with_the_names_of_the_settings_that_differ(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1"), identities) as it:
