@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 
 from quorate.core.errors import DataError, Forbidden, MissingFile, QuorateError, RecipeError
+from quorate.core.settings import PrivacySettings
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import Refused
 from quorate.runs.recipe.recipe import Recipe
@@ -22,12 +23,12 @@ _KINDS = (
 )
 
 
-def redact(error: QuorateError, recipe: Recipe) -> str:
+def redact(error: QuorateError, recipe: Recipe | None) -> str:
     """Return the kind of an error, and which of the recipe's own settings, files and columns it mentions."""
     if isinstance(error, _WITHOUT_DATA):
         return error.problem
-    task = recipe.tables["task"]
-    settings = [*task, *type(recipe.privacy).model_fields]
+    task = {} if recipe is None else recipe.tables["task"]
+    settings = [*task, *PrivacySettings.model_fields]
     mentioned = [
         *_find([*files_of(task), *columns_of(task)], r"[`/]{}`", error.problem),
         *_find(settings, r"`{0}`|\b{0} = ", f"{error.problem} {error.hint}"),

@@ -52,6 +52,12 @@ def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterat
         yield f"`tasks` allows {', '.join(rules.tasks)}, and the recipe's task is `{name}`"
 
 
+def runs_code(whole: Mapping[str, Any]) -> bool:
+    """Return whether a recipe that is not resolved yet names code of its own."""
+    task = whole.get("task")
+    return any(own_code(whole)) or (isinstance(task, Mapping) and task.get("name") == _SCRIPT)
+
+
 def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:
     """Yield why code of its own, `file.py:part`, must not run."""
     named = f"{place} = {value[:100]!r}"

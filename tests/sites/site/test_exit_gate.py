@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 import shutil
 from dataclasses import replace
@@ -21,7 +22,7 @@ from quorate.runs.federation import client as client_module
 from quorate.runs.federation import common_task
 from quorate.runs.recipe.recipe import parse
 from quorate.sites.officer import report
-from quorate.sites.site import exit_gate, violations, work
+from quorate.sites.site import admission, exit_gate, violations, work
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Training, now
 
@@ -142,7 +143,7 @@ def ward(tmp_path, bundle, monkeypatch):
 def without_early_answer(monkeypatch):
     """The gate alone has to hold."""
     monkeypatch.setattr(violations, "of_recipe", lambda recipe, rules, spent: [])
-    monkeypatch.setattr(work, "_check_budget", lambda *arguments: None)
+    monkeypatch.setattr(admission, "_check_budget", lambda *arguments: None)
 
 
 def test_the_people_are_those_of_the_rows_that_are_trained_on(ward):
@@ -248,15 +249,31 @@ def test_a_restored_home_does_not_lower_the_account(ward, tmp_path):
 
 
 def test_nothing_is_read_before_a_person_approves(ward, monkeypatch):
-    id, guard = ward.offer(), work.guard_data
-    monkeypatch.setattr(work, "guard_data", lambda rules: pytest.fail("the data gate was opened"))
+    id, guard = ward.offer(), admission.guard_data
+    monkeypatch.setattr(admission, "guard_data", lambda rules: pytest.fail("the data gate was opened"))
     training = ward.decide(id, approve="ask")
     assert (training.state, training.rows, training.named["files"]) == ("asked", None, ("ward.csv",))
     assert ward.take_part(id, rounds(1), approve="ask") == []
-    monkeypatch.setattr(work, "guard_data", guard)
+    monkeypatch.setattr(admission, "guard_data", guard)
     ward.site.decide(id, refuse=False, who="Ada")
     training = ward.decide(id, approve="ask")
     assert (training.state, training.decided_by, training.rows) == ("accepted", "Ada", 160)
+
+
+def test_code_that_reads_data_when_it_is_imported_waits_for_the_approval_and_meets_the_gate(ward, tmp_path):
+    code = f"open({str(ward.place.data / 'secret.txt')!r}).read()\ndef task(): ...\n"
+    (ward.place.data / "secret.txt").write_text("a secret")
+    (tmp_path / "own.py").write_text(code)
+    ward.place, id = replace(ward.place, code=tmp_path), ward.offer()
+    recipe = ward.site.recipe(id).read_text()
+    ward.site.recipe(id).write_text('[task]\nname = "own.py:task"\n' + recipe[recipe.index("[program]") :])
+    rules = {"approve": "ask", "files": ("ward.csv",), "code": (hashlib.sha256(code.encode()).hexdigest(),)}
+    assert ward.decide(id, **rules).state == "asked"
+    ward.site.decide(id, refuse=False, who="Ada")
+    training = ward.decide(id, **rules)
+    assert training.state == "refused"
+    assert "`files` does not allow" in training.why + training.details
+    assert "secret" not in training.why
 
 
 def test_an_approval_outlasts_a_missing_file(ward):

@@ -1,0 +1,182 @@
+"""The checks before a site takes part in a training: of its text, its recipe, the privacy budget, and the data.
+
+No data are read, no code is imported and no model is loaded before the rules, or a person, have approved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import DataError, Forbidden, QuorateError
+from quorate.core.files import parsed_toml
+from quorate.federated.client import client_of
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation.common_task import is_settled
+from quorate.runs.federation.handshake import training_of
+from quorate.runs.recipe.readers import MEASURES, readers
+from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.sites.site import violations
+from quorate.sites.site.account import compute_spent
+from quorate.sites.site.limits import Forecast
+from quorate.sites.site.place import Place
+from quorate.sites.site.redaction import redact
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.site import Spent, Training
+from quorate.sites.site.usage import Usage, measure_rows, measure_usage
+from quorate.tasks.columns.counting import own_columns
+from quorate.tasks.data import readable
+from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretrained_models
+from quorate.tasks.data_gate.guard import guard_data
+
+LONGEST_REASON = 2000
+"""Characters of a reason that are stored and sent."""
+
+
+class Attempt(ExitStack):
+    """Checks a recipe, and then holds the data gate open. A `QuorateError` ends it, and is noted in the training."""
+
+    def __init__(self, place: Place, rules: Rules, training: Training) -> None:
+        super().__init__()
+        self._place, self._rules, self._training = place, rules, training
+        self._recipe: Recipe | None = None
+        self._gate: DataGate | None = None
+        self.has_failed = False
+
+    def admit(self) -> tuple[Recipe, DataGate] | None:
+        """Return the recipe and the open data gate; None if a person has to decide first."""
+        place, rules, training = self._place, self._rules, self._training
+        whole = _check_text(place, rules, training)
+        has_code, must_ask = violations.runs_code(whole), rules.approve == "ask" and not training.approver
+        if has_code and not must_ask:  # code may read data as soon as it is imported
+            self._gate = self.enter_context(_guard(place, rules))
+        if not (has_code and must_ask):
+            self._recipe = _check_recipe(place, rules, training, whole)
+        if must_ask or self._recipe is None:
+            training.state, training.decided_by = "asked", ""
+            return None
+        self._gate = self._gate or self.enter_context(_guard(place, rules))
+        return self._recipe, self._gate
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> bool:
+        super().__exit__(kind, error, trace)
+        if not isinstance(error, QuorateError):
+            return False
+        training, self.has_failed = self._training, True
+        training.approved_by = training.approver
+        training.why = (error.problem if self._gate is None else redact(error, self._recipe))[:LONGEST_REASON]
+        whole = f"{error.problem}; {error.hint}" if error.hint else error.problem
+        training.details = "" if training.why == error.problem[:LONGEST_REASON] else whole[:LONGEST_REASON]
+        if isinstance(error, Forbidden | DataRefused):
+            training.state, training.decided_by = "refused", "rules"
+        else:
+            training.state = "failed"
+        return True
+
+
+def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any]:
+    """Return the tables of a training's recipe, and note its task and purpose; no code is imported.
+
+    Raises:
+        RuleBroken: if it breaks rules.
+    """
+    if rules.until is not None and date.today() > rules.until:
+        raise RuleBroken(violations.describe_expiry(rules))
+    try:
+        whole = parsed_toml(place.site.recipe(training.id).read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise DataError("its copy of the recipe is missing or damaged", "ask the operator to repeat it") from error
+    task, federation = (each if isinstance(each, dict) else {} for each in map(whole.get, ("task", "federation")))
+    training.task, training.purpose = str(task.get("name", "")), str(federation.get("purpose", ""))
+    _refuse(list(violations.of_text(whole, rules, place.code)))
+    whole.pop("availability", None)  # only a server uses it, and it may name a file
+    return whole
+
+
+def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping[str, Any]) -> Recipe:
+    """Return a training's recipe with this site's own settings, and note what it is about; no data are read.
+
+    Raises:
+        RuleBroken: if it breaks rules.
+    """
+    recipe = resolve(whole, training.name, place.code or place.home / "code")  # not the home: it holds secrets
+    own: dict[str, object] = {"hours": rules.hours, "line": rules.line}
+    if rules.limits_epsilon:  # by many comparisons, a server could find exact quantiles
+        own["compare_data"] = False
+    recipe = replace(recipe, federation=recipe.federation.model_copy(update=own))
+    task = recipe.tables["task"]
+    training.epsilon, training.readers = violations.epsilon_of(recipe), readers(recipe, recipe.workers)
+    if rules.limits_epsilon:  # then the exit gate withholds measures
+        training.readers = {who: what.replace(MEASURES, "") for who, what in training.readers.items()}
+    named = violations.files_of(task), violations.columns_of(task), list_pretrained_models(task)
+    training.named = {key: tuple(each) for key, each in zip(("files", "columns", "models"), named, strict=True) if each}
+    entries = place.open_account().read().values() if rules.epsilon_year is not None else ()
+    old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
+    _refuse(list(violations.of_recipe(recipe, rules, Spent(old, old))))
+    if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
+        _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
+    return recipe
+
+
+def _refuse(broken: Sequence[str]) -> None:
+    if broken:
+        raise RuleBroken("; ".join(broken))
+
+
+def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe, usage: Usage) -> None:
+    """Refuse a training that the site's account has no room for, unless it has begun: then the exit gate ends it."""
+    if not rules.limits_epsilon:
+        return
+    entries = place.open_account().read().values()
+    if all(each.training != training.id for each in entries):
+        forecast = Forecast(recipe, training.id, entries, usage.samples, usage.samples_per_person)
+        problem, training.warning = forecast.judge(rules)
+        _refuse([problem] if problem else [])
+
+
+@contextmanager
+def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
+    """Let tasks read the site's data, within its rules."""
+    own = [place.home, place.bundle, place.code, place.account_copy, place.site.setup.rules]
+    private = tuple(Path(each) for each in own if each)  # which may lie in the data folder
+    allowed = DataRules(place.data, rules.files, rules.columns, rules.never, rules.person, rules.models, private)
+    with readable(), guard_data(allowed) as gate:
+        yield gate
+
+
+def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, gate: DataGate) -> None:
+    """Load the task as the training will, and note what it reads.
+
+    Raises:
+        QuorateError: if it can't be loaded, or breaks rules.
+    """
+    usage = None
+    if not is_settled(recipe):
+        usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
+    try:
+        loaded = training_of(recipe, place.data)
+        loaded.task.train.require_all()
+        clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers)
+        usage = measure_usage(gate, clients, ClientIdentity.load(place.bundle).number, loaded.shards[0])
+    except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone
+        if usage is None or isinstance(error, DataRefused):
+            raise
+    record_data(training, rules, gate, usage)
+    _refuse(list(violations.of_data(usage.people, training.people, rules)))
+    if recipe.privacy.example_noise_multiplier:
+        _check_budget(place, rules, training, recipe, usage)
+    if gate.unknown:
+        names = ", ".join(f"`{name}`" for name in gate.unknown)
+        misspelt = f"the rules name the column {names}, which its files don't have"
+        training.warning = "; ".join(filter(None, (misspelt, training.warning)))
+
+
+def record_data(training: Training, rules: Rules, gate: DataGate, usage: Usage) -> None:
+    """Copy the data gate's record into that of a training."""
+    training.rows, training.people = usage.samples, usage.people if rules.person else None
+    training.files, training.models = dict(gate.files), tuple(gate.models)
+    training.columns, training.withheld = tuple(gate.columns), tuple(gate.withheld)
