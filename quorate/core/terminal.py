@@ -28,4 +28,4 @@ def escape_line(text: str) -> str:
 
 def escape_paragraph(text: str) -> str:
     """Return a text without control characters, in which all lines after the first are indented."""
-    return escape_controls(text).replace("\n", "\n  ")
+    return re.sub(r"\n(?!  )", "\n  ", escape_controls(text))
