@@ -21,6 +21,8 @@ FREE_EXPANSION, EXPANSION_RATIO = 1 << 28, 200
 COLUMNS = 100_000
 CELL_BYTES = 24
 """The memory that a cell of a table takes while it is read, besides its text; and each row as much again."""
+FREE_TABLE, TABLE_RATIO = 1 << 29, 1000
+"""A table may take so many bytes of memory, or this multiple of its file's size, whichever is more."""
 LINE_BYTES = 1 << 26
 """Bytes of a line of a table, and characters of a line of JSON."""
 HEADER_CHARACTERS = 1 << 20
@@ -29,6 +31,8 @@ WORKBOOK_BYTES, WORKBOOK_RATIO = 700 << 20, 100
 """The memory for reading a workbook: so many bytes, plus this multiple of the file's size."""
 WORKBOOK_SECONDS, WORKBOOK_SECONDS_PER_MB = 4, 10
 """The processor time for reading a workbook: so many seconds, plus this many for each megabyte of the file."""
+WORKBOOK_IDLE_SECONDS = 10
+"""How long the process that reads a workbook may sleep without using the processor."""
 SHEET_ROWS, SHEET_COLUMNS, SHEET_CHARACTERS = 1_048_576, 16_384, 32_767
 """What a sheet of an .xlsx file holds, and one of its cells."""
 IMAGE_PIXELS = 178_956_970
@@ -41,6 +45,7 @@ NESTING = 100
 WORKERS = 1_000_000
 THREADS = 4096
 LAYERS = 1000
+MICRO_BATCHES = 10_000
 FACTORS = 1 << 16
 REPETITIONS = 100_000
 """Of what is prepared or repeated within a single step or round, such as local epochs."""
@@ -48,6 +53,9 @@ TIMEOUT = 10**9
 """Seconds; the clocks of the system can't wait much longer."""
 WHOLE_NUMBER = 2**63 - 1
 """The largest whole number of TOML, and of PyTorch's sizes."""
+SEED = 2**62 - 1
+SMALLEST_FLOAT, LARGEST_FLOAT = 2.0**-126, (2 - 2.0**-23) * 2.0**127
+"""The range of float32's normal numbers."""
 
 _CGROUPS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
@@ -113,8 +121,17 @@ def require_columns(path: Path, columns: int) -> None:
         )
 
 
+def most_rows(path: Path, columns: int) -> int:
+    """Return the largest number of rows that `require_table` allows, if they have no texts."""
+    return min(machine_memory(), _table_bytes(path)) // ((columns + 1) * CELL_BYTES)
+
+
+def _table_bytes(path: Path) -> int:
+    return max(FREE_TABLE, TABLE_RATIO * path.stat().st_size)
+
+
 def require_table(path: Path, rows: int, columns: int, text: int = 0) -> None:
-    """Refuse a table that has too many columns, or can't fit into the machine's memory.
+    """Refuse a table that has too many columns, can't fit into the machine's memory, or is far larger than its file.
 
     Args:
         text: bytes of all its texts.
@@ -123,4 +140,11 @@ def require_table(path: Path, rows: int, columns: int, text: int = 0) -> None:
         DataError: with the limit.
     """
     require_columns(path, columns)
-    require_memory(f"`{path}`: {rows:,} rows of {columns:,} columns", rows * (columns + 1) * CELL_BYTES + text)
+    what, needed = f"`{path}`: {rows:,} rows of {columns:,} columns", rows * (columns + 1) * CELL_BYTES + text
+    require_memory(what, needed)
+    if needed > _table_bytes(path):
+        raise DataError(
+            f"{what} would take at least {units.size(needed)} of memory, which is over {TABLE_RATIO:,} times the"
+            f" file's size of {units.size(path.stat().st_size)}",
+            "if it really holds so much, save it as CSV without compression, with all cells of each row",
+        )

@@ -423,6 +423,13 @@ def require_finite(loss: float) -> None:
         raise TaskError(f"the loss is not finite ({loss})", NOT_FINITE)
 
 
+_TOO_LARGE = (
+    "allocate memory",
+    "size calculation overflowed",
+    "integer multiplication overflow",
+)  # in PyTorch's errors
+
+
 def made(model: Callable[[], Any]) -> nn.Module:
     """Return a new model of a task.
 
@@ -435,8 +442,9 @@ def made(model: Callable[[], Any]) -> nn.Module:
     except QuorateError:
         raise
     except Exception as error:
-        hint = SMALLER if "allocate memory" in str(error) else None
-        raise TaskError(f"the model can't be made: {describe_exception(error)}", hint) from error
+        if isinstance(error, MemoryError) or any(each in str(error) for each in _TOO_LARGE):
+            raise TaskError("the model can't be made: it does not fit into this machine's memory", SMALLER) from error
+        raise TaskError(f"the model can't be made: {describe_exception(error)}") from error
     if not isinstance(found, nn.Module):
         raise TaskError(f"the task's model must be a torch.nn.Module, got {type(found).__name__}")
     if any(hasattr(each, "peft_config") for each in found.modules()):

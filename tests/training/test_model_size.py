@@ -4,7 +4,7 @@ from torch import nn
 
 from quorate.core import limits
 from quorate.core.errors import RecipeError
-from quorate.training.gradient import made
+from quorate.training.gradient import TaskError, made
 
 
 def model(layers, device="cpu"):
@@ -21,3 +21,9 @@ def test_a_model_is_refused_at_the_first_parameter_that_does_not_fit(monkeypatch
 def test_other_modules_and_those_without_memory_are_not_limited(monkeypatch):
     monkeypatch.setattr(limits, "machine_memory", lambda: 1)
     assert len(model(1)) == len(made(lambda: model(1, "meta"))) == 1
+
+
+@pytest.mark.parametrize("width", [2**29, 2**40])
+def test_a_failed_allocation_is_told_without_the_allocators_text(width):
+    with pytest.raises(TaskError, match="can't be made: it does not fit into this machine's memory\n"):
+        made(lambda: nn.Linear(width, width))

@@ -18,6 +18,7 @@ from quorate.core.errors import RecipeError, suggestion
 from quorate.core.files import parsed_toml, read_text
 from quorate.core.settings import checked
 from quorate.core.tiers import Tier, Tiers
+from quorate.runs.recipe.sizes import require_cluster
 
 _TIERS = "tier"
 _NEEDED = {
@@ -44,6 +45,7 @@ def load_cluster(path: Path, size: int) -> Cluster:
             f"cluster file `{path}` describes the tiers of a trained model, not workers", "--cluster mixed"
         )
     cluster: Cluster = checked("cluster", Cluster, whole)
+    require_cluster(cluster)
     for key, example in _NEEDED.items():
         if key in whole:
             continue

@@ -22,8 +22,7 @@ import torch
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.core.files import parsed_toml
-from quorate.runs.recipe.recipe import Recipe, read_text, resolve
+from quorate.runs.recipe.recipe import Recipe, parse_tables, read_text, resolve
 from quorate.runs.recipe.schema import OF_LISTS
 from quorate.tasks import Task
 
@@ -62,7 +61,7 @@ def source_of(what: Described, tables: Mapping[str, Any]) -> Source:
     given = {key: table_of(key, table) for key, table in tables.items()}
     if isinstance(what, str | Path):
         path, text = read_text(Path(what))
-        return Source({**parsed_toml(text), **given}, path.stem, path.resolve().parent)
+        return Source({**parse_tables(text, path.stem), **given}, path.stem, path.resolve().parent)
     if isinstance(what, Mapping):
         return Source({**json.loads(json.dumps(what, default=str)), **given}, "recipe", Path.cwd())
     whole = _OF_A_TASK | given | {"task": {"name": named(what)}}

@@ -16,7 +16,7 @@ from typing import Annotated, Any, get_type_hints
 import tomli_w
 from pydantic import BaseModel, Field
 
-from quorate.core import bundled, files, registry
+from quorate.core import bundled, files, limits, registry
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, nearest_file, suggestion
 from quorate.core.prng import Rand
@@ -59,7 +59,7 @@ from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
-Seed = Annotated[int, Field(ge=0, lt=2**62)]
+Seed = Annotated[int, Field(ge=0, lt=limits.SEED + 1)]
 
 _EVALUATIONS = 50  # of a federation's model, by default
 _EXACT_UP_TO = 16  # workers, unless [simulator] sets `batching`
@@ -377,12 +377,20 @@ def read_text(path: Path) -> tuple[Path, str]:
 
 def parse(text: str, name: str, folder: Path) -> Recipe:
     """Read a recipe from TOML text; see `load`."""
+    return resolve(parse_tables(text, name), name, folder)
+
+
+def parse_tables(text: str, name: str) -> dict[str, Any]:
+    """Return the tables of a recipe's text, unchecked.
+
+    Raises:
+        RecipeError: if it is not valid TOML.
+    """
     try:
-        whole = files.parsed_toml(text)
+        return files.parsed_toml(text)
     except tomllib.TOMLDecodeError as error:
         curly = "type straight quotation marks" if set(text) & set("\u2018\u2019\u201c\u201d\u201e") else None
         raise RecipeError(f"recipe `{name}` is not valid TOML: {error}", curly) from error
-    return resolve(whole, name, folder)
 
 
 def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
@@ -440,6 +448,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         _FIELDS.get(key, key): checked(written[key], model, whole.get(written[key], {}))
         for key, model in SETTINGS.items()
     }
+    sizes.require_cluster(settings["cluster"])
     filled_in = {kind: filled(kind, table, folder) for kind, table in tables.items()}
     if "cohort" not in tables["program"] and filled_in["program"].get("cohort", 0) > workers:
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few

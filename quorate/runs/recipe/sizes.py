@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import isfinite
 from typing import Any
 
 from quorate.core import limits
+from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.training.model_size import require_room
 
@@ -24,12 +26,15 @@ _OF_SETTINGS = {
     "attack.evaluations": limits.REPETITIONS,
     "comparison.times": limits.REPETITIONS,
     "optimizer.ns_steps": limits.REPETITIONS,
+    "program.micro_batches": limits.MICRO_BATCHES,
     "diloco.fragments": limits.REPETITIONS,
     "fed_buff.epochs": limits.REPETITIONS,
     "federated.epochs": limits.REPETITIONS,
     "volunteers.max_staleness": limits.REPETITIONS,
 }
 """Limits by the name of a table or a component, and the key; they don't apply to users' own components."""
+_FINITE = ("lr", "weight_decay", "momentum", "measured_factor", "sigma")
+"""Keys for which infinity has no meaning."""
 
 
 def require_workers(workers: int) -> None:
@@ -54,9 +59,38 @@ def require_sizes(whole: Mapping[str, Any]) -> None:
                 continue
             for key, value in table.items():
                 own = _OF_SETTINGS.get(f"{kind}.{key}") or _OF_SETTINGS.get(f"{table.get('name')}.{key}")
-                number = value if own and isinstance(value, float) else max(_whole_numbers(value), default=0)
+                numbers = [each for _, each in _list_numbers(key, value)]
+                whole_numbers = (each for each in numbers if isinstance(each, int))
+                number = value if own and isinstance(value, float) else max(whole_numbers, default=0)
                 if number > (most := own or limits.WHOLE_NUMBER):
                     raise RecipeError(f"[{kind}] `{key}` may be {most:,} at most, got {number}", "write a smaller one")
+                for each in numbers:
+                    _require_float32(kind, key, each)
+
+
+def require_cluster(cluster: Cluster) -> None:
+    """Refuse numbers of a cluster, whichever unit they were written in, with which a simulation's clock overflows.
+
+    Raises:
+        RecipeError: naming the setting and its limit.
+    """
+    for key, number in _list_numbers("", cluster.model_dump()):
+        _require_float32("cluster", key, number)
+        if key in ("uplink", "downlink") and number < limits.SMALLEST_FLOAT:
+            raise RecipeError(
+                f"[cluster] `{key}` is too close to 0: the limit is {limits.SMALLEST_FLOAT:.2g}, got {number}",
+                "write a larger one",
+            )
+
+
+def _require_float32(kind: str, key: str, number: float) -> None:
+    """Refuse a number that float32 can't hold. Many settings take infinity for "no limit", so they decide on it."""
+    is_finite = isinstance(number, int) or isfinite(number)
+    if abs(number) > limits.LARGEST_FLOAT and (is_finite or key in _FINITE):
+        raise RecipeError(
+            f"[{kind}] `{key}` must be within ±{limits.LARGEST_FLOAT:.2g}, the range of float32, got {number}",
+            "write a smaller one",
+        )
 
 
 def require_transformer(task: Mapping[str, Any]) -> None:
@@ -70,9 +104,13 @@ def require_transformer(task: Mapping[str, Any]) -> None:
         require_room(parameters, 4 * parameters)
 
 
-def _whole_numbers(value: Any) -> Iterator[int]:
-    if isinstance(value, int):
-        yield value
-    elif isinstance(value, list | tuple | Mapping):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _whole_numbers(each)
+def _list_numbers(key: str, value: Any) -> Iterator[tuple[str, float]]:
+    """Yield all numbers in a value, each with its innermost key."""
+    if isinstance(value, int | float):
+        yield key, value
+    elif isinstance(value, Mapping):
+        for inner, each in value.items():
+            yield from _list_numbers(inner, each)
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _list_numbers(key, each)

@@ -6,6 +6,7 @@ refuse what could mean two things, and name the row, the column and what to writ
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,6 +42,11 @@ class ByName(dict[str, T]):
         found = self._find(name)
         if not found and (gate := get_gate()) is not None:
             gate.require_column(name)
+        if not found and self and all(re.fullmatch(r"column \d+", each) for each in self):
+            raise DataError(
+                f"the table has no column `{name}`: it has no header, so its columns are called `column 1` and so on",
+                "use these names, or begin the file with a row of different names, none of which looks like a number",
+            )
         if len(found) != 1:
             what = "several columns like" if found else "no column"
             raise DataError(f"the table has {what} `{name}`", suggestion(name, found or self))

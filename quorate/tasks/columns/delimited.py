@@ -10,6 +10,7 @@ import csv
 import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -56,9 +57,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
             raise DataError(f"`{path}` holds no table", DAMAGED)
         if len(start) == _START and header.first >= len(numbered) < SAMPLE - 1:
             raise _long_header(path)
-        # Cells with line breaks make rows of several lines.
-        rows_per_line = len(numbered) / numbered[-1][0] if numbered else 1
-        limits.require_table(path, int(lines * rows_per_line), len(header.names))
+        require_rows(path, lines, len(header.names), separator, found)
         begin = header.first + int(bool(named))
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
         frame = _cells(path, found, separator, len(header.names), skipped)
@@ -105,7 +104,7 @@ def count_lines(path: Path) -> int:
         while block := file.read(_BLOCK):
             if not size:
                 refuse_other_formats(path, block[:64])
-            size, lines = size + len(block), lines + (block.count(b"\n") or block.count(b"\r"))
+            size, lines = size + len(block), lines + max(block.count(b"\n"), block.count(b"\r"))
             end = max(block.rfind(b"\n"), block.rfind(b"\r"))
             unended = unended + len(block) if end < 0 else len(block) - end - 1
             if end < 0 and b'"' not in block:  # a part of one row, which may lie below those that show the header
@@ -116,6 +115,32 @@ def count_lines(path: Path) -> int:
                 raise DataError(f"`{path}`: line {lines + 1} has more than {limits.LINE_BYTES:,} bytes", DAMAGED)
     limits.require_memory(f"`{path}`", size)
     return lines
+
+
+def require_rows(path: Path, lines: int, columns: int, separator: str, encoding: str) -> None:
+    """Refuse a table that would take too much memory once its short rows are padded, before it is built.
+
+    Args:
+        lines: the result of `count_lines`.
+
+    Raises:
+        DataError: with the limit.
+    """
+    if lines > (most := limits.most_rows(path, columns)) and _has_quotes(path):  # cells may hold line breaks
+        with open_content(path) as file, suppress(csv.Error):
+            text = io.TextIOWrapper(file, encoding, "replace")
+            limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
+            try:
+                lines = sum(1 for _ in islice(csv.reader(text, delimiter=separator, skipinitialspace=True), most + 1))
+            finally:
+                csv.field_size_limit(limit)
+                text.detach()  # the context closes the file
+    limits.require_table(path, lines, columns)
+
+
+def _has_quotes(path: Path) -> bool:
+    with open_content(path) as file:
+        return any(b'"' in block for block in iter(lambda: file.read(_BLOCK), b""))
 
 
 def _text(path: Path, encoding: str, most: int = -1) -> str:

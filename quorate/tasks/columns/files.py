@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,7 +18,7 @@ from quorate.tasks.columns.layout import Locate, find_header, is_total
 from quorate.tasks.columns.parquet_footer import read_sizes
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
-from quorate.tasks.readers import DAMAGED, open_file
+from quorate.tasks.readers import DAMAGED, open_file, out_of_memory
 
 _LAST = 5  # rows below a table, at most
 _MANY = 1 << 14  # rows that show whether a column has few different texts
@@ -41,7 +42,22 @@ def read(
     Raises:
         DataError: if it can't be read, is beyond the limits, or has no rows.
     """
-    return keep_table_rows(read_cells(path, encoding, sheet, header, is_code), is_code)
+    with report_failures(path):
+        return keep_table_rows(read_cells(path, encoding, sheet, header, is_code), is_code)
+
+
+@contextmanager
+def report_failures(path: Path) -> Iterator[None]:
+    """Raise a `DataError` if memory runs out while a table is read, or polars panics, as it may do then."""
+    try:
+        yield
+    except MemoryError as error:
+        raise out_of_memory(path) from error
+    except pl.exceptions.PanicException as error:  # its text may quote cells
+        raise DataError(
+            f"`{path}` can't be read: polars failed on it, perhaps for lack of memory",
+            "split the file, or save it again in another format",
+        ) from error
 
 
 def read_cells(
@@ -96,7 +112,6 @@ def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
     limits.require_expansion(path, declared.decompressed, size)
     schema = pl.read_parquet_schema(file)
     limits.require_table(path, declared.rows, len(schema))
-    limits.require_expansion(path, declared.rows * len(schema), size)  # a byte for each cell
     plain = [place for place, dtype in enumerate(schema.values()) if not dtype.is_nested() and dtype != pl.Binary]
     if not plain:
         raise DataError(f"`{path}` has no column of numbers, dates or texts", "save the table with such columns")

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normal
-from quorate.tasks.columns.files import read
+from quorate.tasks.columns.files import read, report_failures
 from quorate.tasks.columns.kinds import Column, decided
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
@@ -225,7 +225,8 @@ def read_columns(
         settings = {name: ColumnSettings(kind=others) for name in table.columns if name not in sources} | own
     elif partly:
         settings = {name: each for name, each in settings.items() if table.columns.has(each.source or name)}
-    columns = decided(table, settings, site)
+    with report_failures(path):
+        columns = decided(table, settings, site)
     columns.update({name: chosen(columns[name]) for name, each in own.items() if each.kind is None})
     if table.origins is not None:
         columns.update({name: replace(each, origins=table.origins) for name, each in columns.items()})

@@ -2,7 +2,7 @@
 
 calamine allocates all cells between the first and the last one of a sheet, copies a shared text into each cell, and
 aborts its process if memory runs out. None of that shows in the size of a file, so it runs in a process of its own.
-The script imports nothing of Quorate, so that it starts quickly.
+The script does not import the package `quorate`, so that it starts quickly.
 
 Standard input is a line of JSON with the arguments of `main`, and then the workbook. Standard output is lines of JSON:
 an object with `problem`, or with the sheet's name; then `[number, cells]` for each row that is not empty. A date is
@@ -15,8 +15,10 @@ import datetime
 import io
 import json
 import resource
+import runpy
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from python_calamine import CalamineError, CalamineWorkbook, PasswordError, load_workbook
@@ -75,4 +77,5 @@ def _write(value: Any) -> None:
 
 
 if __name__ == "__main__":
+    runpy.run_path(str(Path(__file__).parents[2] / "core" / "parent_process.py"))["end_with_parent"]()
     main(**json.loads(sys.stdin.buffer.readline()))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import signal
 import subprocess
 import sys
+import threading
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,12 +18,14 @@ import polars as pl
 
 from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
+from quorate.core.idle_process import wait_for_hang
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _SCRIPT = Path(__file__).with_name("workbook_process.py")
+_SLOWEST = 100  # seconds of wall time for each second of processor time, on a very busy machine
 _SMALLER = "delete cells that lie far outside the table, or save the table as CSV"
 
 
@@ -69,8 +73,7 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
     memory = min(limits.machine_memory(), limits.WORKBOOK_BYTES + limits.WORKBOOK_RATIO * len(content))
     seconds = limits.WORKBOOK_SECONDS + limits.WORKBOOK_SECONDS_PER_MB * len(content) // 10**6
     arguments = json.dumps({"sheet": sheet, "memory": memory, "seconds": seconds}).encode()
-    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: the modules beside the script hide no others
-    done = subprocess.run(command, input=arguments + b"\n" + content, capture_output=True, check=False)
+    done = _run_script(path, arguments + b"\n" + content, seconds)
     if done.returncode == -signal.SIGXCPU:
         raise DataError(f"`{path}` takes more than {seconds} seconds to read, too long for its size", _SMALLER)
     if done.returncode:
@@ -90,6 +93,32 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
         case "sheet":
             raise DataError(f"`{path}` has no sheet `{sheet}`", suggestion(sheet, facts["sheets"]))
     return facts, dict(lines)
+
+
+def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedProcess[bytes]:
+    """Run the script that reads a workbook, and kill it if it hangs: a sleeping process never reaches its CPU limit."""
+    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: the modules beside the script hide no others
+    # Rust deadlocks if it has no memory for the backtrace of a failed allocation.
+    environment = os.environ | {"RUST_BACKTRACE": "0", "RUST_LIB_BACKTRACE": "0"}
+    ended, hangs, pipe = threading.Event(), threading.Event(), subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment) as process:
+
+        def watch() -> None:
+            if wait_for_hang(process.pid, limits.WORKBOOK_IDLE_SECONDS, _SLOWEST * seconds, ended):
+                hangs.set()
+                process.kill()
+
+        watcher = threading.Thread(target=watch, daemon=True)
+        try:
+            watcher.start()
+            output, errors = process.communicate(given)
+        finally:
+            ended.set()
+            process.kill()
+        watcher.join()
+    if hangs.is_set() and process.returncode:
+        raise DataError(f"`{path}` can't be read: the process that reads it stopped making progress", _SMALLER)
+    return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
 def _read_content(path: Path) -> bytes:

@@ -30,6 +30,7 @@ _DATE = (
 _LIKE_NUMBER = re.compile(
     r"[(+\u2212-]?(?:[^\w\s]{0,3}|[A-Z]{3} ) ?\d[\d.,/:'\s-]*(?:[eE][+-]?\d+)?\s?(?:%|[^\w\s]|\w{1,3})?-?\)?"
 )
+_ESCAPE = re.compile(r"[\x1b\x9b]")  # begins a sequence for terminals, such as `\x1b[2J`
 _NAMED = ("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%d. %B %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y")
 _SAMPLE, _LEAST = 1000, 0.5  # cells that show whether a column can hold numbers, and the share that must look so
 _TURN = 30  # years of two digits up to this one are after 2000
@@ -67,7 +68,7 @@ class Dates(NamedTuple):
 
 def looks_like_number(cell: str) -> bool:
     """Return whether a cell begins and ends as numbers and dates do, whatever their country."""
-    return _LIKE_NUMBER.fullmatch(cell.strip()) is not None
+    return _LIKE_NUMBER.fullmatch(cell.strip()) is not None and not _ESCAPE.search(cell)
 
 
 def unambiguous_numbers(text: pl.Series) -> pl.Series | None:

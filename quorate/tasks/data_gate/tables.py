@@ -25,8 +25,8 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
-from quorate.tasks.columns.delimited import count_lines
-from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells
+from quorate.tasks.columns.delimited import count_lines, require_rows
+from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells, report_failures
 from quorate.tasks.columns.layout import SAMPLE, Header, find_header, is_header_row, name_columns
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
 from quorate.tasks.data_gate.gate import DataGate
@@ -36,7 +36,7 @@ from quorate.tasks.readers import LIMIT, open_content
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
 from quorate.tasks.readers.tables import SEPARATORS
 
-_START = 1 << 20  # characters in which the header is searched
+_START = limits.HEADER_CHARACTERS  # characters in which the header is searched
 _UNNAMED = re.compile(r"column ?\d+")
 _NOT_UTF8 = re.compile("[\udc80-\udcff]")
 _CODE_PAGES = (
@@ -60,7 +60,7 @@ def read_guarded(
     rule = rules.limiting_rule or ("person" if gate.rules.person else None)
     if header and (rule or rules.described):
         raise DataRefused(f"`{rule or SITE}` goes by this site's own names of columns, which `header` would replace")
-    with gate.reading(path, by_columns=True):
+    with gate.reading(path, by_columns=True), report_failures(path):
         table = _read_named_text(gate, rules, path, encoding) if rule and is_delimited(path) else None
         if table is None:
             locate = partial(_locate_in_sheet, rules, path) if rule else find_header
@@ -180,7 +180,7 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     """Read the allowed columns of a file of text; None if it has no column that the site names."""
     length = count_lines(path)
     with _open_text(path) as text:
-        start = text.read(_START)
+        start, opened_as = text.read(_START), text.encoding
     if rules.limiting_rule and holds_records(start):
         raise _refuse_table(rules, path, "names columns, and this task can't tell those of JSON or XML")
     stated = re.match(r'"?sep=([^"\n])', start)
@@ -197,7 +197,7 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     names = name_columns(top[row])
     limits.require_columns(path, len(names))
     allowed, person = _choose(gate, rules, path, names, encoding)
-    limits.require_table(path, length, len(allowed))
+    require_rows(path, length, len(allowed), separator, opened_as)
     lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
     ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
     notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []
@@ -249,10 +249,9 @@ def _read_body(
                 if number >= skipped and any(row):
                     if len(row) > width:
                         raise DataError(f"`{path}`: line {line} has more cells than the header", hint)
-                    row += [""] * (width - len(row))
                     lines.append(line)
                     for column, place in zip(columns, places, strict=True):
-                        column.append(row[place])
+                        column.append(row[place] if place < len(row) else "")
                 line = reader.line_num + 1
         except csv.Error as error:
             raise DataError(f"`{path}`: line {line} can't be read: {error}", hint) from error

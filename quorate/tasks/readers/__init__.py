@@ -98,7 +98,7 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
     """Open a file for reading in binary mode.
 
     Raises:
-        DataError: for every error of the operating system, also inside the `with` block.
+        DataError: for every error of the operating system and for lack of memory, also inside the `with` block.
         DataRefused: if a site's rules forbid the file, or columns of the table in it.
     """
     admit_file(path)
@@ -109,6 +109,13 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
             yield file
     except OSError as error:
         raise DataError(f"`{path}` can't be read: {error.strerror or error}", "check the file's permissions") from error
+    except MemoryError as error:
+        raise out_of_memory(path) from error
+
+
+def out_of_memory(path: Path) -> DataError:
+    """Return the error for a file that has used up the memory while it was read."""
+    return DataError(f"`{path}` can't be read: the memory ran out", "split the file, or use a machine with more memory")
 
 
 @contextmanager

@@ -169,3 +169,68 @@ def test_text_beyond_a_limit_is_refused(tmp_path, monkeypatch, content, says):
     (tmp_path / "a.csv").write_bytes(content)
     with pytest.raises(DataError, match=says):
         read(tmp_path / "a.csv")
+
+
+def read_at_site(path):
+    with guard_data(DataRules(path.parent, person="c0")) as gate:
+        return read_guarded(gate, path, "", "", (), lambda name: False)
+
+
+WIDE = ",".join(f"c{number}" for number in range(100)).encode() + b"\n"
+
+
+@pytest.mark.parametrize("reader", [read, read_at_site])
+@pytest.mark.parametrize(
+    "content",
+    [
+        WIDE + b"1\n" * 20_000,
+        WIDE + b"1\r" * 20_000,
+        WIDE + (b'"a' + b"\n" * 100 + b'"\n') * 200 + b"1\n" * 50_000,
+        gzip.compress(b"c0,c1\n" + b"1,2\n" * 50_000),
+    ],
+    ids=["short rows", "mixed line ends", "long rows first", "gzip"],
+)
+def test_a_table_far_larger_than_its_file_is_refused(tmp_path, monkeypatch, reader, content):
+    monkeypatch.setattr(limits, "FREE_TABLE", 10**6)
+    (tmp_path / "a.csv").write_bytes(content)
+    with pytest.raises(DataError, match="over 1,000 times the file's size"):
+        reader(tmp_path / "a.csv")
+
+
+@pytest.mark.parametrize("reader", [read, read_at_site])
+def test_line_breaks_in_cells_count_as_no_rows(tmp_path, monkeypatch, reader):
+    monkeypatch.setattr(limits, "FREE_TABLE", 0)
+    (tmp_path / "a.csv").write_bytes(WIDE + (b"1," * 99 + b'"a' + b"\n" * 1000 + b'b"\n') * 5)
+    assert len(reader(tmp_path / "a.csv")) == 5
+
+
+@pytest.mark.parametrize("dtype", [pl.String, pl.Categorical])
+def test_a_text_counts_in_each_cell_that_shares_it(tmp_path, monkeypatch, dtype):
+    monkeypatch.setattr(limits, "FREE_TABLE", 10**6)
+    pl.DataFrame({"a": pl.Series(["x" * 10**4] * 1000, dtype=dtype)}).write_parquet(
+        tmp_path / "a.parquet", statistics=False
+    )
+    with pytest.raises(DataError, match=r"at least 10.* MB of memory, which is over 1,000 times"):
+        read(tmp_path / "a.parquet")
+
+
+@pytest.mark.parametrize("failure", [MemoryError, pl.exceptions.PanicException])
+def test_a_panic_or_lack_of_memory_is_a_data_error(tmp_path, monkeypatch, failure):
+    def fail(*arguments, **keywords):
+        raise failure("no")
+
+    monkeypatch.setattr(pl, "read_csv", fail)
+    (tmp_path / "a.csv").write_text("a,b\n1,2\n")
+    with pytest.raises(DataError, match=r"a\.csv` can't be read: .*memory"):
+        read(tmp_path / "a.csv")
+
+
+def test_an_escape_sequence_in_a_heading_is_no_number(tmp_path):
+    (tmp_path / "a.csv").write_text("\x1b[2Ja,y\n1,2\n3,4\n")
+    assert cells(read(tmp_path / "a.csv")) == {"\x1b[2Ja": ["1", "3"], "y": ["2", "4"]}
+
+
+def test_a_missing_column_is_explained_by_the_missing_header(tmp_path):
+    (tmp_path / "a.csv").write_text("5,y\n1,2\n3,4\n")
+    with pytest.raises(DataError, match=r"no column `y`: it has no header.*\n.*begin the file with a row"):
+        read(tmp_path / "a.csv").columns["y"]

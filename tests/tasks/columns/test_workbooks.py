@@ -5,6 +5,7 @@ import xlsxwriter
 
 from quorate.core import limits
 from quorate.core.errors import DataError
+from quorate.tasks.columns import workbooks
 from quorate.tasks.columns.files import read
 
 pytestmark = pytest.mark.processes
@@ -56,3 +57,20 @@ def test_an_archive_that_expands_too_much_is_refused(tmp_path, monkeypatch):
         archive.writestr("xl/sharedStrings.xml", b" " * 10**6)
     with pytest.raises(DataError, match="over 200 times its size"):
         read(tmp_path / "a.xlsx")
+
+
+def test_a_reader_that_sleeps_is_ended(tmp_path, monkeypatch):
+    (tmp_path / "script.py").write_text("import threading; threading.Event().wait()")
+    monkeypatch.setattr(workbooks, "_SCRIPT", tmp_path / "script.py")
+    monkeypatch.setattr(limits, "WORKBOOK_IDLE_SECONDS", 0.1)
+    monkeypatch.setattr(workbooks, "_SLOWEST", 10)
+    with pytest.raises(DataError, match="stopped making progress"):
+        read(workbook(tmp_path / "a.xlsx"))
+
+
+def test_the_reader_makes_no_backtraces(tmp_path, monkeypatch):
+    (tmp_path / "script.py").write_text("import os, sys; sys.exit('backtrace=' + os.environ['RUST_BACKTRACE'])")
+    monkeypatch.setattr(workbooks, "_SCRIPT", tmp_path / "script.py")
+    monkeypatch.setenv("RUST_BACKTRACE", "1")
+    with pytest.raises(DataError, match="backtrace=0"):
+        read(workbook(tmp_path / "a.xlsx"))
