@@ -64,8 +64,9 @@ def require_sizes(whole: Mapping[str, Any]) -> None:
                 number = value if own and isinstance(value, float) else max(whole_numbers, default=0)
                 if number > (most := own or limits.WHOLE_NUMBER):
                     raise RecipeError(f"[{kind}] `{key}` may be {most:,} at most, got {number}", "write a smaller one")
-                for each in numbers:
-                    _require_float32(kind, key, each)
+                if key in _FINITE or kind == "attack":  # elsewhere, a huge number may stand for "no limit"
+                    for each in numbers:
+                        _require_float32(kind, key, each)
 
 
 def require_cluster(cluster: Cluster) -> None:
@@ -75,8 +76,9 @@ def require_cluster(cluster: Cluster) -> None:
         RecipeError: naming the setting and its limit.
     """
     for key, number in _list_numbers("", cluster.model_dump()):
-        _require_float32("cluster", key, number)
-        if key in ("uplink", "downlink") and number < limits.SMALLEST_FLOAT:
+        if key not in ("uplink", "downlink"):
+            _require_float32("cluster", key, number)
+        elif number < limits.SMALLEST_FLOAT:
             raise RecipeError(
                 f"[cluster] `{key}` is too close to 0: the limit is {limits.SMALLEST_FLOAT:.2g}, got {number}",
                 "write a larger one",

@@ -55,6 +55,7 @@ def test_a_deep_transformer_is_refused_before_its_data_are_read(monkeypatch):
 
 def test_a_link_may_have_no_limit():
     assert recipe(cluster={"uplink": float("inf")}).cluster.uplink == float("inf")
+    assert recipe(cluster={"uplink": 1e100}, federation={"answer": 1e100}).federation.answer == 1e100
 
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 5000 + "]" * 5000, "a = " + "1" * 5000, "a ="], ids=range(3))
