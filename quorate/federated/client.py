@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -40,6 +40,9 @@ from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
 BUFFERS = "buffers"
 """Where a client's memory holds its own running statistics."""
@@ -105,12 +108,15 @@ class Client:
 
     @cached_property
     def _participant(self) -> Participants:
-        if self.participants is not None:
-            return self.participants
-        from quorate.privacy.secure_aggregation._vaults import simulated_participants
+        return self.simulated_secrets.participant if self.participants is None else self.participants
+
+    @cached_property
+    def simulated_secrets(self) -> SimulatedSecrets:
+        """The keys of clients in secure aggregation, unless `participants` are given."""
+        from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
         assert self.protected is not None
-        return simulated_participants(self.size, self.protected.settings)
+        return SimulatedSecrets(self.size, self.protected.settings)
 
     @cached_property
     def evaluator(self) -> ClientEvaluator:

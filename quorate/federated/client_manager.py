@@ -234,6 +234,20 @@ class ClientManager:
         if self._secure is not None and not self._secure.per_round:
             await self._secure.prepare(round, self._server.present())
 
+    async def prepare_to_resume(self, round: int) -> None:
+        """Prepare secure aggregation for requests that are sent again after a restart, with the same keys if possible.
+
+        Raises:
+            NotRecoverable: if clients are missing that hold keys.
+        """
+        if self._secure is not None and not self._secure.restore_announcement():
+            await self.prepare(round)
+
+    @property
+    def has_restored_requests(self) -> bool:
+        """Whether a checkpoint has restored all requests of secure aggregation, with the replies that had arrived."""
+        return self._secure is not None and self._secure.backlog.restored
+
     @property
     def is_secure(self) -> bool:
         """Whether the server can read sums of updates only."""

@@ -17,6 +17,9 @@ from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.differential.accounting import import_accounting
 from quorate.privacy.differential.discrete_noise import part_deviation
 
+_LEAST_NOISE, _MOST_NOISE = 1e-12, 1e6  # multipliers
+_MOST_DEVIATION = 1e15  # of noise, whose square must fit into float32
+_LEAST_DELTA = 1e-14
 _CLIP = "clip_norm = 1.0 in [privacy]"
 _ONE_UPDATE = ("fed_avg", "fed_prox", "fed_per", "fed_rep", "fed_sgd", "ditto")
 _ONE_TRAINING = ("fed_avg", "fed_prox")
@@ -53,6 +56,7 @@ def check_differential_privacy(
         if chosen.max_epsilon is not None:
             raise RecipeError("`max_epsilon` limits nothing without noise", "noise_multiplier = 1.0 in [privacy]")
         return ()
+    _check_delta(chosen, selection)
     import_accounting()
     lines = []
     if chosen.example_noise_multiplier:
@@ -100,6 +104,19 @@ def _check_numbers(chosen: PrivacySettings) -> None:
     for name, value in chosen:
         if name.endswith(("clip_norm", "noise_multiplier")) and value == math.inf:
             raise RecipeError(f"`{name}` must be a finite number; got inf", f"{name} = 1.0 in [privacy]")
+        if name.endswith("noise_multiplier") and value and not _LEAST_NOISE <= value <= _MOST_NOISE:
+            raise RecipeError(
+                f"`{name}` must be between {_LEAST_NOISE:g} and {_MOST_NOISE:g}; got {value:g}",
+                f"{name} = {PrivacySettings.model_fields[name].default or 1.0} in [privacy]",
+            )
+    for prefix in ("", "example_"):
+        noise, clip_norm = getattr(chosen, f"{prefix}noise_multiplier"), getattr(chosen, f"{prefix}clip_norm")
+        if clip_norm is not None and noise * clip_norm > _MOST_DEVIATION:
+            raise RecipeError(
+                f"`{prefix}noise_multiplier` times `{prefix}clip_norm` is the standard deviation of the noise, at most"
+                f" {_MOST_DEVIATION:g}; got {noise:g} times {clip_norm:g}",
+                f"{prefix}clip_norm = 1.0 in [privacy]",
+            )
     if chosen.noise_multiplier and chosen.clip_norm is None:
         raise RecipeError(
             f"`noise_multiplier` = {chosen.noise_multiplier:g} without `clip_norm` protects nobody: one update could"
@@ -121,6 +138,15 @@ def _check_numbers(chosen: PrivacySettings) -> None:
         raise RecipeError(
             f"`clip_quantile` needs the norm of each update, and a new one in each round, but {what} rules that out",
             "leave out `clip_quantile`",
+        )
+
+
+def _check_delta(chosen: PrivacySettings, selection: str) -> None:
+    """Refuse a delta below the probability that the accountant of Poisson sampling neglects."""
+    if chosen.delta < _LEAST_DELTA and (chosen.example_noise_multiplier or selection == "poisson"):
+        raise RecipeError(
+            f"`delta` must be at least {_LEAST_DELTA:g} for epsilon to be computed; got {chosen.delta:g}",
+            "delta = 1e-8 in [privacy]",
         )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
@@ -13,6 +12,7 @@ import torch
 
 from quorate.core.messages import Message, Ragged
 from quorate.federated import ClientFailure, Reply, Request, Server
+from quorate.federated.backlog import backlog_of
 from quorate.federated.client import uplink_context
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.protected_updates import (
@@ -23,6 +23,7 @@ from quorate.federated.protected_updates import (
     ProtectedUpdates,
     Revealed,
 )
+from quorate.federated.rounding_monitor import RoundingMonitor
 from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import (
     KINDS,
@@ -71,15 +72,15 @@ class SecureRounds:
         self._weight = MAX_WEIGHT if discounted else 1
         self._terms = most * self._weight
         self.unit = WeightUnit(server, protected, discounted)
-        self._accept, self._settled = accept, dict[tuple[int, int], bool]()
-        self._stash: deque[Reply | ClientFailure] = deque()
+        self.backlog = backlog_of(server)
+        self._accept, self._settled, self._stash = accept, self.backlog.settled, self.backlog.replies
+        self._rounding = RoundingMonitor(protected.settings)
         self._announcement: Mapping[str, Message] = {}
         self._last: tuple[Mapping[str, Message], Mapping[str, Message]] | None = None
         self._reasons: list[str] = []
         self._keys: dict[str, float] | None = None  # of clients, as the others know them
         self._cards: dict[str, str] = {}  # of clients whose keys have changed
         self._informed: dict[int, float] = {}  # the keys of clients that know all cards
-        self._uncertain = False  # a sum was lost, maybe because holders have lost their keys
 
     @property
     def per_round(self) -> bool:
@@ -106,19 +107,25 @@ class SecureRounds:
         if self._announcement and not self.per_round:
             await self._renew(round)
             return clients
-        like = self._protected.announcement
-        noted = None if self.per_round else self._server.noted(_ANNOUNCEMENT)
-        if noted is not None:  # before a crash: clients accept no other one
-            content = {name: bytes.fromhex(text) for name, text in json.loads(noted).items()}
-            self._announcement = {
-                name: (torch.frombuffer(bytearray(content[name]), dtype=torch.uint8).view(message[0].shape),)
-                for name, message in like.items()
-            }
+        if self.restore_announcement():
             return clients
         steps = self._protected.protocol.prepare(round, clients, self._server.size)
         able, announcement = await self._run(steps, round)
         self._announce(announcement)
         return able
+
+    def restore_announcement(self) -> bool:
+        """Use the announcement from before a restart, as clients accept no other one; return whether there is one."""
+        noted = None if self.per_round else self._server.noted(_ANNOUNCEMENT)
+        if noted is None:
+            return False
+        content = {name: bytes.fromhex(text) for name, text in json.loads(noted).items()}
+        self._announcement = {
+            name: (torch.frombuffer(bytearray(content[name]), dtype=torch.uint8).view(message[0].shape),)
+            for name, message in self._protected.announcement.items()
+        }
+        self._last = None
+        return True
 
     def _announce(self, announcement: Mapping[str, Message]) -> None:
         self._announcement, self._last = announcement, None
@@ -134,7 +141,7 @@ class SecureRounds:
         lost = [
             holder
             for holder, identity in holders.items()
-            if self._uncertain or holder in gone or keys[holder] not in (None, identity_fact(identity))
+            if self.backlog.uncertain or holder in gone or keys[holder] not in (None, identity_fact(identity))
         ]
         if lost:
             steps = protocol.renew(self._announcement, lost, server.present(), server.size)
@@ -142,7 +149,7 @@ class SecureRounds:
             if announcement is not self._announcement:
                 self._announce(announcement)
                 await self._introduce(round)  # a holder may have arrived since, with a new key
-        self._uncertain = False
+        self.backlog.uncertain = False
 
     async def _introduce(self, round: int) -> None:
         """Let all clients know the new keys of those that have lost theirs, signed by their certificates."""
@@ -233,6 +240,8 @@ class SecureRounds:
                 invalid |= error.why
         own = [0.0 if reply.client in invalid else reply.numbers[WEIGHT] for reply in replies]
         counts = [weight * each for weight, each in zip(weights, own, strict=True)]
+        entries, _ = protected.encodings(self._terms)
+        self._rounding.observe(round, total[0], entries, [weight for _, weight in valid], sum(counts))
         first = replies[0]
         updates, loss, measure = protected.mean(
             total,
@@ -285,7 +294,7 @@ class SecureRounds:
             result: T = end.value
             return result
         except NotRecoverable as error:
-            self._uncertain = True
+            self.backlog.uncertain = True
             raise NotRecoverable(self._explained(error.problem), error.hint) from error
 
     async def _carry_out(self, phase: Phase, round: int) -> Replies:

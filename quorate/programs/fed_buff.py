@@ -119,6 +119,7 @@ async def fed_buff(
         for version in range(start, settings.rounds):
             request = clients.request(version)
             if version == start:
+                await clients.prepare_to_resume(version)
                 buffered.resume(request)
             await clients.prepare(version)
             replies = await buffered.fill(request)
@@ -168,7 +169,7 @@ class _Buffer:
             if self.busy.get(reply.client) == reply.round:
                 del self.busy[reply.client]
         self._clients.charge(sorted(self.busy), version, resumed=True)
-        if self.busy:
+        if self.busy and not self._clients.has_restored_requests:
             server.ask(sorted(self.busy), self._clients.protected(request))
         self._received = set(server.asked(version))
         self.busy |= dict.fromkeys(self._received & self.busy.keys(), version)

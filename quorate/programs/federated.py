@@ -33,6 +33,7 @@ from quorate.training.training import Training
 
 _BEST = "best"  # in the state of a training that may end early
 _ATTEMPTS = 3  # requests that a client receives in one round at most
+_MOST_OVER_SELECTION = 1e9
 
 
 @with_round_settings
@@ -53,6 +54,11 @@ def _plan(
         raise RecipeError(f"`cohort` is a number of the {size} clients, at least 1; got {cohort}", f"cohort = {size}")
     if over_selection < 0:
         raise RecipeError(f"`over_selection` is a share, not negative; got {over_selection}", "over_selection = 0.3")
+    if not over_selection <= _MOST_OVER_SELECTION:
+        raise RecipeError(
+            f"`over_selection` is a share of the cohort, at most {_MOST_OVER_SELECTION:g}; got {over_selection:g}",
+            "over_selection = 0.3",
+        )
     if not 1 <= quorum <= cohort:
         raise RecipeError(
             f"`quorum` is a number of replies, 1 .. cohort ({cohort}); got {quorum}", f"quorum = {cohort}"

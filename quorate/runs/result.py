@@ -100,6 +100,8 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     clock = "virtual" if facts["engine"] == "simulator" else "real"
     steps, workers = ("rounds", "clients") if facts.get("federated") else ("steps", "workers")
     measures = {"accuracy": result["accuracy"]} | result.get("metrics", {})  # runs of version 0.1 have no `metrics`
+    if facts.get("federated"):  # epsilons are no test metrics, and have lines of their own
+        measures = {name: value for name, value in measures.items() if name not in ("epsilon", "example_epsilon")}
     measured = [f"test {' '.join(name.split())} {value:.4f}" for name, value in measures.items() if value is not None]
     if result["loss"] is not None:
         measured.append(f"test loss {result['loss']:.4f}")

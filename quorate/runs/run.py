@@ -279,10 +279,18 @@ def start(
     if workers is None:
         with progress_bar(recipe.steps, label=recipe.name) as progress:
             report = progress if on_evaluation is None else _with_callback(progress, on_evaluation)
-            result = _simulate_recipe(recipe, size, where, files, report)
+            result = _simulate_recipe(recipe, size, where, files, report, _warn_of_problem)
     else:
-        result = processes(recipe, size, where, files, show=shown())
+        result = begin(recipe, "processes", size, where, files, log=_warn_of_problem, show=shown())
     return Run(Path(result["run"]))
+
+
+def _warn_of_problem(text: str) -> None:
+    """Pass a line of the log on as a warning, if it is about something that the user should change."""
+    from quorate.core.log import Problem
+
+    if isinstance(text, Problem):
+        warnings.warn(QuorateWarning(str(text)), stacklevel=2)
 
 
 def _with_callback(progress: Progress | None, callback: Callable[[int, dict[str, float]], None]) -> Progress:

@@ -7,6 +7,7 @@ The local training of all clients that are at work is computed as one batch, whe
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from math import inf
 from typing import Any, TypeVar
@@ -15,15 +16,23 @@ import torch
 from torch import Tensor
 
 from quorate.core.cluster import Cluster, by_machine
-from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.federated_simulator.availability import ClientAvailability
 from quorate.engines.federated_simulator.requests import InFlightRequest, Phase, RequestSimulator
+from quorate.engines.federated_simulator.saved_backlog import (
+    Undecided,
+    decode_json,
+    encode_json,
+    load_backlog,
+    save_backlog,
+)
 from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.availability import Availability
+from quorate.federated.backlog import Backlog
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.local import Train
 from quorate.federated.round_log import RoundLog
@@ -88,8 +97,9 @@ class FederationSimulator:
         )
         self._round = 0
         self._memories: dict[int, Tree] = {}
-        self._replies: dict[tuple[int, int, str], tuple[Tree, Request]] = {}
-        """By client, round and kind of the replies that are neither accepted nor rejected: new memory and request."""
+        self._replies: Undecided = {}
+        self._notes: dict[str, str] = {}
+        self.backlog = Backlog()
         self._excluded: set[int] = set()
 
     def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
@@ -214,10 +224,11 @@ class FederationSimulator:
         del self._replies[reply.client, reply.round, reply.kind]
 
     def note(self, name: str, text: str) -> None:
-        """Store nothing: a resumed run continues from a commit, after which no text is needed."""
+        """Store a text; with secure aggregation, it is part of the next checkpoint."""
+        self._notes[name] = text
 
     def noted(self, name: str) -> str | None:
-        return None
+        return self._notes.get(name)
 
     def forget(self, round: int) -> None:
         """Forget who was accepted only: a client may be selected in a round as often as the program wants."""
@@ -253,7 +264,42 @@ class FederationSimulator:
             self._requests.load(branch(own, "traffic"))
         if "shut_out" in own:
             self._excluded = set(leaf(own, "shut_out").tolist())
+        if "secure" in own:
+            self._load_secure_aggregation(branch(own, "secure"))
+        elif self._clients.protected is not None and self._requests.requests:
+            self._discard_requests()
         return self._round, state
+
+    def _save_secure_aggregation(self) -> Tree:
+        """Return the keys that requests in flight depend on, and the replies that the program has yet to receive."""
+        protected, state = self._clients.protected, {"backlog": save_backlog(self.backlog, self._replies)}
+        if protected is None or protected.protocol.per_round:  # its keys serve one round only
+            return state
+        return {
+            **state,
+            "keys": encode_json({"notes": self._notes, "clients": self._clients.simulated_secrets.state()}),
+        }
+
+    def _load_secure_aggregation(self, state: Tree) -> None:
+        load_backlog(branch(state, "backlog"), self.backlog, self._replies)
+        if "keys" in state:
+            keys = decode_json(leaf(state, "keys"))
+            self._notes = keys["notes"]
+            self._clients.simulated_secrets.load(keys["clients"])
+
+    def _discard_requests(self) -> None:
+        """Discard the requests in flight of a checkpoint that lacks the keys for which they are protected."""
+        requests = self._requests
+        text = (
+            "the checkpoint is of an earlier version, which did not save the keys of secure aggregation:"
+            f" {len(requests.requests)} updates in flight are discarded, so that the run ends with other bits than an"
+            " uninterrupted one"
+        )
+        warnings.warn(QuorateWarning(text), stacklevel=2)
+        for client in list(requests.busy):
+            requests.cancel(client)
+        requests.inbox.clear()
+        requests.requests.clear()
 
     def commit(
         self,
@@ -272,6 +318,7 @@ class FederationSimulator:
             memories = {str(client): memory for client, memory in self._memories.items()}
             own = {"memories": memories, "traffic": self._requests.state()}
             own |= {"shut_out": torch.tensor(sorted(self._excluded))} if self._excluded else {}
+            own |= {} if self._clients.protected is None else {"secure": self._save_secure_aggregation()}
         self._recorder.commit(0, round, self.now(), loss, state, own, metrics)
 
     def should_checkpoint(self, round: int) -> bool:

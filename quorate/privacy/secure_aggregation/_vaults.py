@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
 from pathlib import Path
 
 from quorate.core.errors import DataError
@@ -11,21 +13,23 @@ from quorate.core.keys import KEY_BYTES, Signer
 from quorate.core.settings import PrivacySettings
 from quorate.privacy.secure_aggregation import Certificate, Participant, Participants, Vault
 
+_IDENTITY = "identity"  # the private key of a simulated client, in its vault
+
 
 class MemoryVault:
     """A vault in memory, for simulated clients."""
 
     def __init__(self) -> None:
-        self._content: dict[str, bytes] = {}
+        self.content: dict[str, bytes] = {}
 
     def read(self, name: str) -> bytes | None:
-        return self._content.get(name)
+        return self.content.get(name)
 
     def write(self, name: str, content: bytes) -> None:
-        self._content[name] = content
+        self.content[name] = content
 
     def delete(self, name: str) -> None:
-        self._content.pop(name, None)
+        self.content.pop(name, None)
 
 
 class FolderVault:
@@ -56,17 +60,47 @@ class FolderVault:
         (self._folder / name).unlink(missing_ok=True)
 
 
+class SimulatedSecrets:
+    """The identities and vaults of clients in one process, which a simulation keeps in its checkpoints.
+
+    Args:
+        clients: number of all clients.
+        settings: of [privacy].
+    """
+
+    def __init__(self, clients: int, settings: PrivacySettings) -> None:
+        self._clients, self._minimum = clients, settings.min_clients
+        self._known: dict[int, tuple[MemoryVault, Signer]] = {}
+
+    def participant(self, number: int, round: int) -> Participant:
+        """Return a client's view of a round."""
+        if number not in self._known:
+            self._add(number, {_IDENTITY: os.urandom(KEY_BYTES)})
+        vault, signer = self._known[number]
+        return Participant(number, self._clients, round, self._minimum, vault, signer, os.urandom)
+
+    def state(self) -> dict[str, dict[str, str]]:
+        """Return all secrets as a JSON value."""
+        return {
+            str(number): {name: b64encode(content).decode() for name, content in vault.content.items()}
+            for number, (vault, _) in self._known.items()
+        }
+
+    def load(self, state: Mapping[str, Mapping[str, str]]) -> None:
+        """Continue with the secrets that `state` returned."""
+        self._known.clear()
+        for number, secrets in state.items():
+            self._add(int(number), {name: b64decode(text) for name, text in secrets.items()})
+
+    def _add(self, number: int, secrets: Mapping[str, bytes]) -> None:
+        vault = MemoryVault()
+        vault.content.update(secrets)
+        self._known[number] = vault, Signer(secrets[_IDENTITY])
+
+
 def simulated_participants(clients: int, settings: PrivacySettings) -> Participants:
     """Return the views of clients in one process, each with its own identity and vault."""
-    known: dict[int, tuple[Vault, Signer]] = {}
-
-    def participant(number: int, round: int) -> Participant:
-        if number not in known:
-            known[number] = MemoryVault(), Signer(os.urandom(KEY_BYTES))
-        vault, signer = known[number]
-        return Participant(number, clients, round, settings.min_clients, vault, signer, os.urandom)
-
-    return participant
+    return SimulatedSecrets(clients, settings).participant
 
 
 class ClientSecrets:

@@ -15,6 +15,7 @@ from quorate.federated.client import client_of
 from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import LocalWork, Trained
 from quorate.federated.private_updates import privacy_of
+from quorate.federated.rounding_monitor import ignore_rounding
 from quorate.runs.federation.simulation import exchange_of, simulator_of
 from quorate.runs.open_run import program_of
 from quorate.runs.privacy_ledger import with_trial_budget
@@ -90,7 +91,7 @@ class ShortFederations:
         clients = client_of(partial(recipe.program, **length), training, self._exchange, self._size)
         recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._train
         simulator = simulator_of(recipe, clients, recorder=recorder, trace=trace, train=train)
-        with collecting_less_garbage(10_000):
+        with collecting_less_garbage(10_000), ignore_rounding():
             simulator.run(program_of(recipe, self._size, training, self._exchange, length))
         return trace.summary()
 

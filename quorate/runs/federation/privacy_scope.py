@@ -13,7 +13,7 @@ from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
 from quorate.runs.federation.expected_privacy import LARGEST_DELTA, replies
 from quorate.runs.recipe.recipe import Recipe
-from quorate.tasks.data.repeats import count_identical
+from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training
 
 _EXAMPLES = {
@@ -92,11 +92,14 @@ def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
                 f" with epsilon 0; type `delta = {min(1e-5, 10.0 ** -len(str(count))):g}` in [privacy]"
             )
         )
-    if settings.example_noise_multiplier and not data.absent and (most := count_identical(data)) > 1:
+    groups, compared = find_identical(data) if settings.example_noise_multiplier and not data.absent else ([], 0)
+    if groups:
+        among = f"{compared:,} training samples{'' if compared == len(data) else ' that were compared'}"
         found.append(
             Problem(
-                f"{most} training samples are identical; epsilon holds for each of them, so that an example of which"
-                " they are copies, as after oversampling, is protected much less"
+                f"{sum(groups):,} of {among} are identical to another one (groups of identical samples:"
+                f" {len(groups):,}; samples in the largest: {max(groups):,}); epsilon holds for each copy, so that an"
+                " example with several copies, as after oversampling, is protected much less"
             )
         )
     return found

@@ -45,8 +45,8 @@ def _sources(dataset: Any) -> list[Hashable]:
     return [(id(dataset), index) for index in range(len(dataset))]
 
 
-def count_identical(data: Data) -> int:
-    """Return the size of the largest group of samples with identical inputs and targets.
+def find_identical(data: Data) -> tuple[list[int], int]:
+    """Return the sizes of the groups of samples with identical inputs and targets, and how many samples were compared.
 
     These may be copies of one example, or different examples with equal values. Of samples that are read one by one,
     only some hundred are compared.
@@ -54,9 +54,11 @@ def count_identical(data: Data) -> int:
     if data.in_memory:
         rows = (each.detach().cpu().reshape(len(data), -1).contiguous().view(torch.uint8) for each in (data.x, data.y))
         x, y = (each.numpy() for each in rows)
-        return max(Counter(hash((a.tobytes(), b.tobytes())) for a, b in zip(x, y, strict=True)).values())
-    chosen = torch.randperm(len(data), generator=Rand(0).generator())[:_MOST_READ].split(1)
-    return max(Counter(hash(tuple(_contents(data.take(each, Rand(0))))) for each in chosen).values())
+        counts = Counter(hash((a.tobytes(), b.tobytes())) for a, b in zip(x, y, strict=True))
+    else:
+        chosen = torch.randperm(len(data), generator=Rand(0).generator())[:_MOST_READ].split(1)
+        counts = Counter(hash(tuple(_contents(data.take(each, Rand(0))))) for each in chosen)
+    return [count for count in counts.values() if count > 1], counts.total()
 
 
 def _contents(value: Any) -> Iterator[bytes]:

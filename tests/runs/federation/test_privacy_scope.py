@@ -10,6 +10,7 @@ from quorate.core.prng import Rand
 from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
 from quorate.runs.federation.privacy_scope import check_private_training, collect_privacy_warnings, describe_scope
 from quorate.runs.recipe.recipe import resolve
+from quorate.runs.result import summary
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
@@ -74,7 +75,8 @@ def test_identical_samples_are_warned_of(in_memory):
     x, y = (torch.cat([each, each[:1], each[:1]]) for each in (X, Y))
     training = training_of((x, y) if in_memory else list(zip(x, y, strict=True)))
     (warning,) = collect_privacy_warnings(recipe_of(EXAMPLES), training)
-    assert warning.startswith("3 training samples are identical")
+    assert warning.startswith(f"3 of {len(x)} training samples are identical to another one")
+    assert "(groups of identical samples: 1; samples in the largest: 3)" in warning
 
 
 @pytest.mark.integration
@@ -92,3 +94,27 @@ def test_what_a_step_of_dp_sgd_would_refuse_is_refused_before():
     task = Task(lambda: Decaying(100, 2), torch.nn.functional.cross_entropy, (X, Y), Data(X, Y))
     with pytest.raises(RecipeError, match="changes its parameters"):
         check_private_training(recipe_of(EXAMPLES), Training(task, iid, 4, Rand(0)))
+
+
+@pytest.mark.parametrize(
+    ("privacy", "program", "problem"),
+    [
+        (CLIENTS | {"noise_multiplier": 1e-200}, {}, "`noise_multiplier` must be between"),
+        (EXAMPLES | {"example_noise_multiplier": 1e200}, {}, "`example_noise_multiplier` must be between"),
+        (EXAMPLES | {"count_noise_multiplier": 1e-200}, {}, "`count_noise_multiplier` must be between"),
+        (EXAMPLES | {"example_clip_norm": 1e200}, {}, "standard deviation of the noise, at most"),
+        (EXAMPLES | {"delta": 1e-300}, {}, "`delta` must be at least"),
+        ({}, {"over_selection": 1e308}, "`over_selection` is a share of the cohort, at most"),
+    ],
+)
+def test_numbers_that_nothing_can_be_computed_with_are_refused(privacy, program, problem):
+    with pytest.raises(RecipeError, match=problem):
+        recipe_of(privacy, **program).plan(4)
+
+
+def test_an_epsilon_is_not_printed_as_a_test_metric():
+    numbers = {"accuracy": 0.5, "loss": 1.0, "steps": 2, "wall_seconds": 1.0, "clock_seconds": 1.0, "bytes": 0}
+    result = numbers | {"run": "none", "metrics": {"example_epsilon": 3.01}}
+    lines = summary(result, {"engine": "simulator", "federated": True, "workers": 4, "result": result})
+    assert lines[0] == "test accuracy 0.5000, test loss 1.0000 after 2 rounds of 4 clients"
+    assert any(line.startswith("example_epsilon 3.01 protects") for line in lines)
