@@ -14,6 +14,7 @@ import typer
 
 import quorate
 from quorate.cli.commands import application
+from quorate.core.errors import QuorateWarning
 
 ROOT = Path(__file__).parents[2]
 REFERENCE = ROOT / "docs" / "reference"
@@ -71,7 +72,8 @@ def folder(tmp_path_factory):
         "comparison": {"samples": 100},
         "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0},
     }
-    return quorate.run(recipe, out=tmp_path_factory.mktemp("reference") / "run").folder
+    with pytest.warns(QuorateWarning, match="noise hides what clients learn"):
+        return quorate.run(recipe, out=tmp_path_factory.mktemp("reference") / "run").folder
 
 
 def test_files_of_a_run_are_described(folder):
