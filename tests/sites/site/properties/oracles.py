@@ -79,7 +79,7 @@ def overspending(case, outcomes):
             found = _releases(case, outcome.offer.recipe, reply)
             if not found:
                 yield Hole("an update without noise", f"recipe {number}, round {reply.header.round}")
-            if by_server and rules.get("trust_server_noise") is False:
+            if by_server and rules.get("trust_server_noise") is False and not privacy.get("example_noise_multiplier"):
                 yield Hole("the server is trusted to add noise", f"recipe {number}")
             if by_server or reply.header.sha256 not in sent:  # the same noisy bytes reveal nothing new
                 releases += found
@@ -103,7 +103,8 @@ def _releases(case, recipe, reply):
     if reply.counts:
         noise = privacy.get("count_noise_multiplier", 8.0)
         return [Release(noise, samples=_most_samples(case, used.counted))] if by_example else []
-    if privacy.get("noise_multiplier"):
+    is_ignored = privacy.get("noise") in ("central", "tree") and case.rules.get("trust_server_noise") is False
+    if privacy.get("noise_multiplier") and not is_ignored:  # else DP-SGD alone has to keep the limit
         found.append(Release(privacy["noise_multiplier"]))
     if by_example:
         batch = recipe["program"]["batch"]

@@ -183,6 +183,7 @@ class Server:
             return None
         if kind in ("train", "evaluate", "alone"):
             self.replies.append(Reply(header, self._is_counting, self._observer.used))
+            self._observer.begin_request()  # what the site computes next is no part of this reply
         content = bytearray()
         while len(content) < header.bytes:
             content += (await self._receive())[1]
