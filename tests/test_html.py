@@ -24,6 +24,7 @@ from tests.pages import PAGES
 ROOT = Path(quorate.__file__).parent
 NAME = "<script>&\"'"
 TAG = re.compile(r"</\w+>|<(?:br|hr|img|meta|input|link|polyline|!doctype)\b|<\w+ [\w-]+=", re.IGNORECASE)
+COMPARISONS = ("startswith", "endswith")
 PLOTLY_TAG = re.compile(r"</?(?:br|b|extra)>")
 
 
@@ -56,9 +57,10 @@ def test_names_of_users_stay_text(page, tmp_path):
 
 
 def find_tags(source):
-    """Return the lines with a tag in a string, except in constants of `Markup(...)` and in labels of Plotly."""
+    """Return the lines with a tag in a string, except in `Markup(...)`, in comparisons and in labels of Plotly."""
     nodes = list(ast.walk(ast.parse(source)))
     calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Markup"]
+    calls += [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in COMPARISONS]
     allowed = {each for call in calls for each in ast.walk(call)}
     allowed -= {each for node in nodes if isinstance(node, ast.JoinedStr) for each in node.values}
     draws = "plotly" in source or "report.figures" in source
