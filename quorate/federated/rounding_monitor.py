@@ -37,7 +37,7 @@ class RoundingMonitor:
     Both add up over the rounds, so that the small updates of a model that has converged cause no warning.
 
     Args:
-        settings: of [privacy].
+        settings: The recipe's [privacy] settings.
     """
 
     def __init__(self, settings: PrivacySettings) -> None:
@@ -51,7 +51,7 @@ class RoundingMonitor:
         Args:
             total: (d,), the sum of the encoded updates.
             factors: the integer by which each encoded update was multiplied.
-            weight: by which the decoded sum is divided.
+            weight: The total weight, by which the decoded sum is divided.
         """
         if self._warned or not _ENABLED.get() or not len(total) or not weight:
             return

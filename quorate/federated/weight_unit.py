@@ -24,7 +24,7 @@ class WeightUnit:
     that rounding would distort their updates, it is a power of two above theirs.
 
     Args:
-        server: the engine's.
+        server: The engine's server.
         protected: determines the weights.
         mixes_rounds: a sum may hold updates of earlier rounds, so that the unit can't follow the selected clients.
     """

@@ -17,7 +17,7 @@ class HostsNote:
 
     Args:
         name: under which they keep it.
-        hosts: their names, as ssh knows them.
+        hosts: The names of the machines, as ssh knows them.
         copied: whether the folder on this machine has their last checkpoints.
     """
 

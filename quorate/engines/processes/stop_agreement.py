@@ -14,7 +14,7 @@ class StopAgreement:
     """One rank's part; no method waits for other ranks, and each raises a RuntimeError if the store has ended.
 
     Args:
-        store: for this purpose alone.
+        store: A store that the ranks use for nothing else.
         may_leave: ranks without which the run continues; a signal to some of them does not stop it.
     """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell
 from quorate.sites.officer.processing import Processing, bytes_of, unrecorded_runs
 from quorate.sites.site import rules as rule_files
-from quorate.sites.site.account import compute_spent
+from quorate.sites.site.account import Entry, compute_spent
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Site
 
@@ -109,10 +110,15 @@ class Subject:
         first = [("Purpose of the training", purpose)] if purpose else []
         return page.section("Responsibility and purpose", page.table((), [*first, *rows], "facts"))
 
+    @cached_property
+    def _entries(self) -> list[Entry]:
+        """The entries of the site's account, which a register needs for each training."""
+        return list(self.site.account().values())
+
     def limits(self) -> str:
         """Return how much of the site's limits is spent, by its own account."""
         try:
-            entries, rules = self.site.account().values(), self.rules
+            entries, rules = self._entries, self.rules
         except QuorateError as error:
             return page.warning(page.plain(error.problem))
         delta = self.site.setup.delta if rules is None else rules.delta
@@ -133,7 +139,7 @@ class Subject:
     def compute_epsilon(self, training: str) -> float | None:
         """Return the epsilon of one training alone, by the site's account; None if that holds nothing of it."""
         try:
-            entries = [each for each in self.site.account().values() if each.training == training]
+            entries = [each for each in self._entries if each.training == training]
         except QuorateError:
             return None
         delta = self.site.setup.delta if self.rules is None else self.rules.delta

@@ -15,8 +15,8 @@ class Place:
 
     Args:
         bundle: the client's identity.
-        home: its home folder.
-        data: its data folder.
+        home: the site's home folder.
+        data: the site's data folder.
         code: the folder of its copies of code that may run; None: there are none.
         account_copy: the copy of its privacy account outside the home; None: there is none.
     """

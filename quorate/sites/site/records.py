@@ -14,9 +14,9 @@ class Training(BaseModel):
     """A training, as a site knows it.
 
     Args:
-        id: of its recipe.
-        name: in the server's queue.
-        purpose: as the recipe says.
+        id: the id that the server has given its recipe.
+        name: the training's name in the server's queue.
+        purpose: the purpose that the recipe states.
         state: "offered": not decided yet; "asked": a person has to decide; "cancelled": by the server, before it began
             here; "training": since it has begun here.
         why: the rules that it breaks, or the kind of error; the server reads it.
@@ -26,7 +26,7 @@ class Training(BaseModel):
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
         named: the files, columns and pretrained models that the recipe names, by these words.
-        columns: of tables, those that the task has received.
+        columns: the columns of tables that the task has received.
         withheld: the columns of these tables that it has not received.
         models: the pretrained models that it has loaded.
         rows: the number of samples that it trains on; None before the data are read.
@@ -38,7 +38,7 @@ class Training(BaseModel):
         warning: names in the rules that the training's files don't have.
         readers: who can read what.
         run: the folder below the home that holds its state and the model; "" before it has one.
-        measures: of the trained model.
+        measures: the metrics of the trained model.
     """
 
     model_config = ConfigDict(extra="ignore")
