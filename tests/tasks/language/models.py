@@ -1,6 +1,7 @@
 """Tiny models of `transformers` with random weights, in a folder."""
 
 import pytest
+import torch
 
 import quorate
 
@@ -21,7 +22,10 @@ def tiny(folder, kind="gpt2"):
     else:
         sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
         config = transformers.LlamaConfig(vocab_size=len(letters), max_position_embeddings=64, **sizes)
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    config.bos_token_id = config.eos_token_id = 0
+    with torch.random.fork_rng():  # the same weights, whichever test ran before
+        torch.manual_seed(0)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     return folder
 
 

@@ -1,0 +1,1 @@
+"""Suites that compare Quorate with plain PyTorch, transformers and scikit-learn."""
