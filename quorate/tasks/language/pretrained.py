@@ -69,7 +69,7 @@ class PretrainedModel(LanguageModel):
             raise RecipeError(
                 f"`{name}` sees {context} tokens at once, but `length` is {length}", f"length = {context}"
             )
-        super().__init__(Pretrained(tokenizer(name)), context)
+        super().__init__(Pretrained(tokenizer(name), model.generation_config, config), context)
         self._is_whole = held is None
         self.model: Any = model
         if lora is not None:

@@ -27,11 +27,13 @@ class Tokens(Protocol):
 
     Args:
         size: number of different tokens.
-        end: the token that ends documents and answers.
+        end: the token that ends documents.
+        ends: all tokens that end a generated text; `end` is one of them.
     """
 
     size: int
     end: int
+    ends: frozenset[int]
 
     def encode(self, text: str) -> list[int]:
         """Return the tokens of a text."""
@@ -52,7 +54,7 @@ class Tokens(Protocol):
 class Bytes:
     """The bytes of UTF-8 as tokens, and one more that ends documents and answers: fits all languages."""
 
-    size, end = 257, 256
+    size, end, ends = 257, 256, frozenset({256})
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode("utf-8", "replace"))
@@ -86,14 +88,31 @@ class Pretrained:
 
     Args:
         tokenizer: the model's.
+        configs: the model's `generation_config` and `config`, whose `eos_token_id` are among the `ends`.
     """
 
-    def __init__(self, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: Any, *configs: Any) -> None:
         self._tokenizer, self.size = tokenizer, len(tokenizer)
         tokenizer.model_max_length = 1 << 60  # documents are longer, and are cut here
         tokenizer.chat_template = tokenizer.chat_template or PLAIN
         known = (tokenizer.eos_token_id, tokenizer.sep_token_id, tokenizer.pad_token_id, self.size - 1)
         self.end = int(next(each for each in known if each is not None))
+        ends = {self.end, *self._find_end_of_turn()}
+        for config in configs:
+            configured = getattr(config, "eos_token_id", None)
+            ends.update([configured] if isinstance(configured, int) else configured or ())
+        self.ends = frozenset(ends)
+
+    def _find_end_of_turn(self) -> list[int]:
+        """Return the special token with which the template closes an answer, if there is one."""
+        try:
+            text = self._written([Message("user", "Question"), Message(ANSWERS, "Answer")])
+        except Exception:  # a template is a program, and may raise anything
+            return []
+        after = text.rpartition("Answer")[2].lstrip() if "Answer" in text else ""
+        added = [each for each in self._tokenizer.get_added_vocab().items() if each[0].strip()]
+        found = [(len(token), number) for token, number in added if after.startswith(token)]
+        return [max(found)[1]] if found else []
 
     def encode(self, text: str) -> list[int]:
         return list(self._tokenizer(text)["input_ids"])

@@ -1,3 +1,5 @@
+from types import SimpleNamespace
+
 from quorate.tasks.language.documents import Message
 from quorate.tasks.language.tokens import Bytes, Pretrained
 from tests.tasks.language.models import tiny
@@ -27,3 +29,12 @@ def test_a_model_without_a_template_gets_a_plain_one(tmp_path):
     asked = tokens.question(CHAT[:3])
     assert whole[: len(asked)] == asked
     assert whole.count(tokens.end) == len(CHAT)
+
+
+def test_ends_are_those_of_tokenizer_template_and_configs(tmp_path):
+    own = tokenizer(str(tiny(tmp_path)))
+    own.add_special_tokens({"additional_special_tokens": ["<turn>", "</turn>"]})
+    own.chat_template = "{% for m in messages %}<turn>{{ m.content }} </turn>{% endfor %}{{ eos_token }}"
+    configs = SimpleNamespace(eos_token_id=[5, 6]), SimpleNamespace(eos_token_id=7), SimpleNamespace(), None
+    assert Pretrained(own, *configs).ends == {0, 5, 6, 7, own.convert_tokens_to_ids("</turn>")}
+    assert Bytes().ends == {256}
