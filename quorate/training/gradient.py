@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
+from quorate.training.backward import differentiate
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.model_size import SMALLER, limit_parameters
 
@@ -333,19 +334,11 @@ class Gradient:
         if scale != 1:
             loss = loss * scale
         try:
-            gradients = self._differentiate(loss)
+            gradients = differentiate(loss, self._parameters)
         except Exception as error:
             raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
         flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]
         return value, [gradient / scale for gradient in flat] if scale != 1 else flat
-
-    def _differentiate(self, loss: Tensor) -> Sequence[Tensor]:
-        """Return the gradient of each parameter; 0 of a frozen one."""
-        if not self.layout.first_steps:
-            return torch.autograd.grad(loss, self._parameters, allow_unused=True, materialize_grads=True)
-        trained = [each for each in self._parameters if each.requires_grad]
-        found = iter(torch.autograd.grad(loss, trained, allow_unused=True, materialize_grads=True))
-        return [next(found) if each.requires_grad else torch.zeros_like(each) for each in self._parameters]
 
     def _loss(self, x: Any, y: Any) -> Any:
         if self.settings.precision == "float32":
