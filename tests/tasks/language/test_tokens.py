@@ -2,6 +2,7 @@ from types import SimpleNamespace
 
 from quorate.tasks.language.documents import Message
 from quorate.tasks.language.tokens import Bytes, Pretrained
+from quorate.tasks.models.pretrained import tokenizer
 from tests.tasks.language.models import tiny
 
 CHAT = [Message("user", "Hi"), Message("assistant", "Hello"), Message("user", "Bye"), Message("assistant", "See you")]
@@ -21,8 +22,6 @@ def test_answers_are_learnt_after_the_question_that_is_asked_later():
 
 def test_a_model_without_a_template_gets_a_plain_one(tmp_path):
     folder = tiny(tmp_path)
-    from quorate.tasks.models.pretrained import tokenizer
-
     tokens = Pretrained(tokenizer(str(folder)))
     assert [each.replace(" ", "").strip() for each in learnt(tokens, CHAT)] == ["Hello", "Seeyou"]
     whole = [token for piece in tokens.chat(CHAT) for token in piece.tokens]
