@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import torch
@@ -21,6 +22,15 @@ from quorate.tasks.tiny_gpt import Attention, Embedding, FeedForward
 _AT_ONCE = 1 << 28  # bytes of logits in an evaluation
 
 
+def document_spans(x: Tensor) -> list[tuple[int, int, int]]:
+    """Return the row, the first column and the column after the last of each document in packed sequences."""
+    spans = list[tuple[int, int, int]]()
+    for row, sequence in enumerate(x):
+        begins = [0, *(int(each) + 1 for each in (sequence[1:] < 0).nonzero()[:, 0].cpu())]
+        spans += [(row, begin, end) for begin, end in pairwise([*begins, len(sequence)])]
+    return spans
+
+
 class LanguageModel(nn.Module, ABC):
     """The surprise at each next token, packed sequences (n, length + 1) -> (n, length): its negative log likelihood.
 
@@ -32,12 +42,56 @@ class LanguageModel(nn.Module, ABC):
     def __init__(self, tokens: Tokens, context: int) -> None:
         super().__init__()
         self.tokens, self.context = tokens, context
+        self._plain_reason: str | None = None
 
     def forward(self, x: Tensor) -> Tensor:
+        if self._find_plain_reason() is not None:
+            return self.forward_plain(x)
         if torch.is_grad_enabled():
             return self._surprise(x)
         most = max(1, _AT_ONCE // (4 * x.shape[-1] * self.tokens.size))
         return torch.cat([self._surprise(part) for part in x.split(most)])
+
+    def forward_plain(self, x: Tensor) -> Tensor:
+        """Return what `forward` does, computed by the plain call of the model on each document alone."""
+        tokens, length = torch.where(x < 0, -1 - x, x), x.shape[-1] - 1
+        found, padding = list[Tensor](), dict[tuple[int, int], Tensor]()
+        for row, begin, end in document_spans(x):
+            if begin == length:
+                continue
+            is_cut = end > length  # otherwise, the last target is the next document's first token, which is not learnt
+            document = tokens[row, begin : end + 1]
+            if end - begin > 1:
+                found.append(self._surprise_alone(document, is_cut))
+                continue
+            pair = int(document[0]), int(document[1])  # each token of padding is a document
+            if pair not in padding:
+                padding[pair] = self._surprise_alone(document, is_cut)
+            found.append(padding[pair])
+        return torch.cat(found).view(len(x), length) if found else x.new_zeros(0, length, dtype=torch.float32)
+
+    def use_plain_path(self, reason: str = "packed documents gave another loss or gradient than each alone") -> None:
+        """Make `forward` call the model on each document alone from now on."""
+        self._plain_reason = reason
+
+    @property
+    def path_note(self) -> str | None:
+        """A sentence that says that the plain path is taken, and why; None if documents are packed."""
+        reason = self._find_plain_reason()
+        return reason and f"each document is computed by itself (the plain path), which is slower: {reason}"
+
+    def _find_plain_reason(self) -> str | None:
+        return self._plain_reason
+
+    def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
+        """Return the surprise (n,) at all tokens (n + 1,) but the first.
+
+        Args:
+            ends_document: whether the last token belongs to the same document as the others.
+        """
+        every = torch.arange(len(tokens) - 1, device=tokens.device)
+        logits = self.logits(tokens[None, :-1], every[None], (every[:, None] >= every)[None])
+        return functional.cross_entropy(logits[0].float(), tokens[1:], reduction="none")
 
     def _surprise(self, x: Tensor) -> Tensor:
         tokens, positions, sees = opened(x)

@@ -9,21 +9,23 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
 from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor, nn
+from torch.nn import functional
 
 from quorate.core import extras
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.registry import short
-from quorate.tasks.language.model import LanguageModel
+from quorate.tasks.language.model import LanguageModel, document_spans
 from quorate.tasks.language.pretrained_blocks import PretrainedBlocks, load
 from quorate.tasks.language.rows import Cache, Held, Part
 from quorate.tasks.language.tokens import Pretrained
+from quorate.tasks.language.training_paths import TrainingPath, call_packed, call_plain, choose_path, measure
 from quorate.tasks.models.pretrained import loading, tokenizer
 
 
@@ -82,15 +84,33 @@ class PretrainedModel(LanguageModel):
         taken = inspect.signature(model.forward).parameters
         self._cache = "cache" if "cache" in taken else "past_key_values"  # its name before transformers 5.27
         self._last_only = {"logits_to_keep": 1} if "logits_to_keep" in taken else {}
-        self._takes_flags = config._attn_implementation == "sdpa"
+        self._name, self._length = name, length
+
+    @cached_property
+    def _path(self) -> TrainingPath:
+        """How the model is called on packed documents, measured when it is first needed."""
+        return measure(self.model, partial(choose_path, self.model, self._name, self._length))
+
+    def _find_plain_reason(self) -> str | None:
+        return self._plain_reason or self._path.reason
 
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
-        # A mask (n, 1, length, length) is taken as it is; any other would let documents see each other.
-        mask = sees.unsqueeze(-3)
-        if not self._takes_flags:
-            mask = torch.zeros_like(mask, dtype=torch.float32).masked_fill(~mask, torch.finfo(torch.float32).min)
-        found = self.model(input_ids=tokens, attention_mask=mask, position_ids=positions, use_cache=False)
-        return found.logits  # type: ignore[no-any-return]
+        if self._plain_reason is None and self._path.packing is not None:
+            return call_packed(self.model, self._path.packing, tokens, positions, sees)
+        spans = document_spans(torch.where(positions == 0, -1, 0))
+        alone = [call_plain(self.model, tokens[row, begin:end]).logits[0] for row, begin, end in spans]
+        return torch.cat(alone).unflatten(0, tokens.shape)
+
+    def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
+        count = len(tokens) - 1
+        document = tokens[: min(self.context, count + ends_document)]
+        if not (self.training and self._path.auxiliary and len(document) > 1):
+            logits = call_plain(self.model, tokens[:-1]).logits[0]
+            return functional.cross_entropy(logits.float(), tokens[1:], reduction="none")
+        output = call_plain(self.model, document, labels=document[None])
+        surprise = functional.cross_entropy(output.logits[0, :count].float(), tokens[1:], reduction="none")
+        auxiliary: Tensor = output.loss - surprise[: len(document) - 1].mean()
+        return surprise + auxiliary
 
     @cached_property
     @torch.no_grad()

@@ -1,0 +1,208 @@
+"""How a model of `transformers` is called on packed documents, decided by a measurement on synthetic tokens.
+
+The reference is the plain call of the model on each document alone. Packing is used only if it gives the same logits at
+the full length of a sequence, and if no gradient flows from one document into another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from quorate.core.errors import RecipeError
+from quorate.core.global_generators import seeded
+from quorate.core.registry import short
+from quorate.tasks.language.model import document_spans
+from quorate.tasks.language.packing import opened
+
+_SHORT = 12  # tokens of the measurements that don't depend on the length
+_BEGINS = (0, 3, 4, 7)  # of the documents in a packed sequence; one has a single token, as padding has
+_COLUMNS = 256  # logits of each position that are compared
+_ROUNDING = 2e-4  # of logits in float32, relative to their spread
+_LOSS_ROUNDING = 4e-6  # of a loss in float32, relative
+
+_T = TypeVar("_T")
+Packing = Literal["positions", "mask"]
+
+
+class TrainingPath(NamedTuple):
+    """How a model is called.
+
+    Args:
+        packing: "positions": with `position_ids` that restart, from which `transformers` builds its masks; "mask": with
+            an explicit `attention_mask`, too; None: on each document alone, which is the plain path.
+        reason: why the plain path is taken.
+        auxiliary: whether the model's own loss has a term besides the cross-entropy.
+    """
+
+    packing: Packing | None
+    reason: str | None = None
+    auxiliary: bool = False
+
+
+def call_plain(model: Any, tokens: Tensor, **more: Any) -> Any:
+    """Return the model's output for the tokens (length,) of one document."""
+    return model(input_ids=tokens[None], use_cache=False, **more)
+
+
+def call_packed(model: Any, packing: Packing, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
+    """Return the logits (n, length, vocabulary) of packed sequences; see `quorate.tasks.language.packing.opened`."""
+    mask = None
+    if packing == "mask":
+        mask = sees.unsqueeze(-3)
+        if model.config.get_text_config()._attn_implementation != "sdpa":
+            mask = torch.zeros_like(mask, dtype=torch.float32).masked_fill(~mask, torch.finfo(torch.float32).min)
+    logits: Tensor = model(input_ids=tokens, attention_mask=mask, position_ids=positions, use_cache=False).logits
+    return logits
+
+
+def choose_path(model: Any, name: str, length: int) -> TrainingPath:
+    """Measure how the model can be trained on sequences of a length.
+
+    Raises:
+        RecipeError: if the model is not causal, or can't be called on tokens alone.
+    """
+    x = synthetic_tokens(model, 2, length)
+    x[0, 0] = -1 - x[0, 0]  # one document of the full length shows windows and limits
+    x[1] = _mark_documents(x[1])
+    try:
+        _require_causal(model, name)
+        if _has_auxiliary_loss(model):
+            reason = "its configuration adds an auxiliary loss, which is computed for each document"
+            return TrainingPath(None, reason, auxiliary=True)
+        tokens = opened(x)[0]
+        documents = [tokens[row, begin:end] for row, begin, end in document_spans(x)]
+        alone = [sample_logits(call_plain(model, each).logits[0]) for each in documents]
+    except RecipeError:
+        raise
+    except Exception as error:
+        raise RecipeError(
+            f"`{name}` fails in `transformers` on a text of up to {length} tokens: {short(error)}",
+            "a smaller `length`, or a causal language model that takes `input_ids` alone",
+        ) from error
+    expected = torch.cat(alone)
+    by_positions, reason = _try_packing(model, "positions", x, expected)
+    by_mask, _ = _try_packing(model, "mask", x, expected)
+    # `torch.vmap` can't take the code by which transformers finds the documents. So the explicit mask is preferred if
+    # it is the very mask that transformers builds, which identical bits show.
+    if by_mask is not None and (by_positions is None or torch.equal(by_mask, by_positions)):
+        return TrainingPath("mask")
+    return TrainingPath(None, reason) if by_positions is None else TrainingPath("positions")
+
+
+def _try_packing(model: Any, packing: Packing, x: Tensor, expected: Tensor) -> tuple[Tensor | None, str | None]:
+    """Return some logits of packed sequences if they are right; otherwise, the reason."""
+    try:
+        if _leaks(model, packing):
+            return None, "packed documents would influence each other in this model"
+        found = sample_logits(call_packed(model, packing, *opened(x))).flatten(0, 1)
+        if not are_close(found, expected):
+            return None, "this model computes other logits for a packed document than for the document alone"
+    except Exception as error:
+        return None, f"this model fails on packed documents ({short(error)})"
+    return found, None
+
+
+def _leaks(model: Any, packing: Packing) -> bool:
+    """Return whether a packed document depends on those before it.
+
+    Without a leak, the gradient by their embeddings is exactly 0, so that rounding can't hide a small one.
+    """
+    x, last, embedded = _mark_documents(synthetic_tokens(model, 1, _SHORT)[0])[None], _BEGINS[-1], list[Tensor]()
+
+    def track(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+        embedded.append(output.detach().requires_grad_())
+        return embedded[-1].clone()
+
+    with model.get_input_embeddings().register_forward_hook(track), torch.enable_grad():
+        logits = call_packed(model, packing, *opened(x))[0, last:]
+        (gradient,) = torch.autograd.grad(logits.square().sum(), embedded[0])
+    return bool(gradient.reshape(_SHORT, -1)[:last].any())
+
+
+def _require_causal(model: Any, name: str) -> None:
+    """Refuse a model whose logits depend on later tokens."""
+    first, second = synthetic_tokens(model, 2, _SHORT)
+    same = _SHORT // 2 + 1
+    second[:same] = first[:same]
+    if not are_close(*(sample_logits(call_plain(model, each).logits[0, :same]) for each in (first, second))):
+        is_encoder = getattr(model.config, "is_decoder", None) is False
+        raise RecipeError(
+            f"`{name}` is not causal as it is configured: it sees the tokens that it has to predict",
+            'a causal model, such as "distilbert/distilgpt2"'
+            + (', or `"is_decoder": true` in the `config.json` of a copy' if is_encoder else ""),
+        )
+
+
+def _has_auxiliary_loss(model: Any) -> bool:
+    """Return whether the loss that the model computes from labels is more than a cross-entropy."""
+    tokens = synthetic_tokens(model, 1, _SHORT)[0]
+    try:
+        output = call_plain(model, tokens, labels=tokens[None])
+        loss, logits = float(output.loss), output.logits[0].float()
+    except Exception:  # it has no loss of its own
+        return False
+    # The decoders of translation models expect labels that the caller has shifted.
+    known = functional.cross_entropy(logits[:-1], tokens[1:]), functional.cross_entropy(logits, tokens)
+    return all(abs(loss - float(each)) > _LOSS_ROUNDING * float(each) for each in known)
+
+
+def _mark_documents(tokens: Tensor) -> Tensor:
+    """Return tokens (length,) as a sequence of several packed documents."""
+    begins = [each for each in _BEGINS if each < len(tokens)]
+    marked = tokens.clone()
+    marked[begins] = -1 - tokens[begins]
+    return marked
+
+
+def synthetic_tokens(model: Any, rows: int, length: int) -> Tensor:
+    """Return tokens (rows, length) that are the same everywhere, and have no special meaning for the model."""
+    configs = model.config.to_dict(), model.config.get_text_config().to_dict()
+    special = {each for config in configs for key, each in config.items() if "token_i" in key and isinstance(each, int)}
+    ordinary = [each for each in range(min(configs[1].get("vocab_size") or 256, 4096)) if each not in special]
+    chosen = torch.randint(len(ordinary), (rows, length), generator=torch.Generator().manual_seed(0))
+    return torch.tensor(ordinary)[chosen].to(next(model.parameters()).device)
+
+
+def sample_logits(logits: Tensor) -> Tensor:
+    """Return a copy of some evenly spaced logits (..., vocabulary) of each position."""
+    return logits[..., :: max(1, logits.shape[-1] // _COLUMNS)].float().clamp(min=-1e4)
+
+
+def are_close(found: Tensor, expected: Tensor) -> bool:
+    """Return whether logits (positions, vocabulary) are equal up to rounding at every position."""
+    allowed = expected > -1e4  # some models rule tokens out
+    mean = (expected * allowed).sum(-1, keepdim=True) / allowed.sum(-1, keepdim=True)
+    spread = ((expected - mean) * allowed).norm(dim=-1)
+    return found.shape == expected.shape and bool(((found - expected).norm(dim=-1) <= _ROUNDING * spread).all())
+
+
+def measure(model: Any, function: Callable[[], _T]) -> _T:
+    """Run a measurement in evaluation mode, and leave the model and the random state as they were.
+
+    It gets a thread of its own, which the caller's autocast, inference mode and counters of operations don't reach.
+    """
+
+    def run() -> _T:
+        with _evaluation_mode(model), torch.no_grad(), seeded(0, next(model.parameters()).device):
+            return function()
+
+    with ThreadPoolExecutor(1, "measurement") as thread:
+        return thread.submit(run).result()
+
+
+@contextmanager
+def _evaluation_mode(model: Any) -> Iterator[None]:
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    try:
+        yield
+    finally:
+        for module, mode in modes:
+            module.training = mode
