@@ -94,6 +94,7 @@ class ElasticMember:
             run = json.loads(store.get("run"))
             self.where, facts, text = Path(run["folder"]), json.loads(run["run.json"]), str(run["recipe.toml"])
             self.recipe = parse(text, str(facts["recipe"]), Path(facts["recipe_folder"]))
+            self.recipe = run_folder.as_begun(self.recipe, self.where, facts)
             data = data or (Path(facts["data"]) if facts["data"] else None)
             initial, self._token = bool(run["first"]), facts["token"]
         except (RuntimeError, ValueError, KeyError, TypeError) as error:

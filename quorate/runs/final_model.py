@@ -104,6 +104,8 @@ def _load(
             f"`{run}` is of a server, and its clients alone have the model", "name the run's folder of a client"
         )
     recipe, size = recipe or run_folder.recipe_of(run), int(facts["workers"])
+    if recipe.base_model is not None and recipe.base_model.frozen_stored:  # they are read from the run below
+        recipe = replace(recipe, base_model=None)
     training = recipe.training(size, data)
     if not isinstance(training, Training):
         raise RunError(

@@ -94,6 +94,8 @@ def create(
         not_measured: measures that failed, by name, with the reason.
         parameters: their number.
         samples_digest: a digest of the training data, by which a resumed run notices changes.
+        base_model: the pretrained or frozen weights that the run began with; see
+            `quorate.tasks.models.identity.BaseIdentity`.
         data_notes: what the data hold, and what was assumed or left out where they were read.
         skipped: damaged samples that were left out, of "train" and "test": their number, that of all, the first ones.
         tokens_per_second: of texts, that all workers have learnt from, in real time.
@@ -118,6 +120,10 @@ def create(
         None if adversary is None or adversary.resample_each_step else adversary.byzantine(adversary.start, size)
     )
     folder = reserved(out, recipe.name, now)
+    if "base_model" in facts:
+        from quorate.tasks.models.identity import BaseIdentity
+
+        facts = {**facts, **BaseIdentity.read(facts).relative_to(folder).to_facts()}
     try:
         write_atomically(folder / "recipe.toml", recipe.to_toml().encode())
         write_json(
@@ -156,6 +162,29 @@ def samples_of(training: Any) -> dict[str, Any]:
     return (
         skipped_of(training) | ({} if digest is None else {SAMPLES: digest}) | ({"data_notes": notes} if notes else {})
     )
+
+
+def base_model_of(training: Any) -> dict[str, Any]:
+    """Return the entry of `run.json` on the base model; {} if there is none."""
+    base = getattr(training, "base_model", None)
+    return {} if base is None else dict(base.to_facts())
+
+
+def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = None) -> Recipe:
+    """Return a recipe that loads its task as the run in a folder did at its start; unchanged if there is no run.
+
+    Args:
+        facts: the run's `run.json`, if the folder may be on another machine.
+    """
+    if facts is None and not (folder / "run.json").exists():
+        return recipe
+    facts = facts or read(folder)
+    if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):
+        return recipe
+    from quorate.tasks.models.identity import BaseIdentity
+
+    base = replace(BaseIdentity.read(facts), is_old=str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3.")))
+    return replace(recipe, base_model=replace(base, from_run=base.from_run and str(folder / base.from_run)))
 
 
 def skipped_of(training: Any) -> dict[str, Any]:
@@ -265,14 +294,14 @@ def recipe_of(folder: Path) -> Recipe:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise RunError(f"`{folder / 'recipe.toml'}` can't be read: {error}") from error
-    recipe = parse(text, facts["recipe"], Path(facts["recipe_folder"]))
+    recipe = as_begun(parse(text, facts["recipe"], Path(facts["recipe_folder"])), folder, facts)
     # The clients of a federation read recipes of their own, whose `barrier` must be the server's.
     if not has_old_rules(facts) or facts["engine"] == "federation" or recipe.plan(recipe.workers).barrier == 1:
         return recipe
     whole = parsed_toml(text)
     record = checked("record", RecordSettings, whole.get("record", {}))
     whole["program"].setdefault("barrier", record.checkpoint or recipe.steps)
-    recipe = resolve(whole, recipe.name, recipe.folder)
+    recipe = as_begun(resolve(whole, recipe.name, recipe.folder), folder, facts)
     # These versions also evaluated between two barriers, and the messages for that change a result.
     return replace(recipe, record=recipe.record.model_copy(update={"evaluate": record.evaluate}))
 

@@ -27,6 +27,7 @@ from quorate.tasks.data import Data as Data
 
 if TYPE_CHECKING:
     from quorate.tasks.data.new_rows import NewRows
+    from quorate.tasks.models.identity import BaseIdentity
 
 RECORDED = frozenset(["step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "ranks"])
 """What `metrics.jsonl` holds of every run."""
@@ -68,6 +69,7 @@ class Task:
         guess: returns the outputs for inputs (n, ...) of a model that always expects the same, with which the trained
             one is compared; None: it expects the frequencies of the classes, or the mean target.
         pretrained: whether the initial parameters come from a training, so that the trained model is compared with it.
+        base_model: the identity of the pretrained model that the recipe names; it is set when the task is loaded.
     """
 
     model: Callable[[], nn.Module]
@@ -91,6 +93,7 @@ class Task:
     early_stopping: EarlyStoppingSettings = field(default_factory=EarlyStoppingSettings)
     guess: Callable[[Tensor], Tensor] | None = None
     pretrained: bool = False
+    base_model: BaseIdentity | None = None
 
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""

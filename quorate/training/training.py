@@ -78,6 +78,13 @@ class Training:
         self.train = task.train.to(device)
         objective = Objective(self._model(device), task.loss, task.l2, task.distance_correlation)
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
+        self.base_model = task.base_model
+        """What identifies the weights that are not trained, which all workers must have alike."""
+        if task.base_model is not None or not all(each.requires_grad for each in objective.parameters()):
+            from quorate.tasks.models.identity import BaseIdentity
+
+            trained_later = [name.removeprefix("model.") for name in later]
+            self.base_model = (task.base_model or BaseIdentity()).with_frozen(objective.model, trained_later)
         self.layout = Layout.of(objective, self._changing_buffers(objective), later)
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
@@ -22,6 +22,7 @@ from quorate.engines.flower.messages import (
     require_fitting,
     to_record,
 )
+from quorate.engines.grpc.admission import UNCHECKED_BASE, base_model_problem, is_base_unchecked, without_fingerprints
 from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.engines.grpc.server_storage import StoredReply, move_into_place, stored_reply
 from quorate.federated import ClientFailure
@@ -40,11 +41,13 @@ class NodeLimits:
         configuration: hashes of the recipe's tables, by key.
         limits: tensors that a reply may have, at most, by the kind of request.
         settings: timeouts.
+        fingerprints: of the server's base model, by the names of the nodes' facts.
     """
 
     configuration: Mapping[str, str]
     limits: Callable[[str], Mapping[str, Tensors]]
     settings: FederationSettings
+    fingerprints: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass
@@ -164,7 +167,9 @@ class Nodes:
             self._retry_at[node] = now + _RETRY_SECONDS
             self._log(f"node {node} is rejected: {error}")
             return
-        self._node[header.number], self.facts[header.number] = node, dict(header.facts)
+        self._node[header.number], self.facts[header.number] = node, without_fingerprints(header.facts)
+        if is_base_unchecked(header.facts, self._limits.fingerprints):
+            self._log(f"node {node} may have another base model: {UNCHECKED_BASE}")
         self._log(f"node {node} is client {header.number}")
 
     def _identity_error(self, node: int, header: IdentityReply) -> str | None:
@@ -174,6 +179,8 @@ class Nodes:
         differ = [key for key in sorted({*own, *header.configuration}) if own.get(key) != header.configuration.get(key)]
         if differ:
             return f"its recipe differs in {', '.join(differ)}"
+        if (problem := base_model_problem(header.facts, self._limits.fingerprints)) is not None:
+            return problem
         if header.number >= self._size:
             return f"its number is {header.number}, but there are {self._size} clients"
         if header.number in self._node and self._node[header.number] != node and self._connected(header.number):

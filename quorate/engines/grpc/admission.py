@@ -6,9 +6,13 @@ import sys
 from collections.abc import Mapping
 
 from quorate.engines.grpc.protocol import (
+    BASE_PREPROCESSOR,
+    BASE_REVISION,
+    BASE_WEIGHTS,
     CLASSES,
     COLUMNS,
     FILE,
+    FROZEN,
     LIMIT,
     PROTECTED_BUFFERS,
     PROTOCOL,
@@ -16,6 +20,8 @@ from quorate.engines.grpc.protocol import (
     Hello,
     differing,
 )
+
+UNCHECKED_BASE = "it sends no digest of its base model, as versions before 0.4: make sure that it has the same weights"
 
 
 def version_problem(hello: Hello) -> str | None:
@@ -43,8 +49,12 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     if looser:
         return f"its recipe protects its data less than the server's: {'; '.join(looser)}"[:1000]
     allowed = {" ".join(name.split()[:1]) for name in own.keys() & limits.keys()}
+    if BASE_WEIGHTS in fingerprints and BASE_WEIGHTS in hello.facts:
+        allowed.add("task.model")  # the weights identify it, wherever a client has them
     if differ := [key for key in differing(*both) if key not in allowed]:
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}"[:1000]
+    if (problem := base_model_problem(hello.facts, fingerprints)) is not None:
+        return problem
     if CLASSES in fingerprints and hello.facts.get(CLASSES, fingerprints[CLASSES]) != fingerprints[CLASSES]:
         return (
             "its data have other classes than the server's, so that it would number them differently: list all classes"
@@ -56,6 +66,28 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
             " server's version"
         )
     return None
+
+
+def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> str | None:
+    """Return how the base model of a client with these facts differs from the server's; None if it does not."""
+    differ = {key for key in fingerprints.keys() & facts.keys() if facts[key] != fingerprints[key]}
+    source = next(iter(_only(fingerprints, BASE_REVISION)), None)
+    hint = f"set QUORATE_BASE_MODEL={source}" if source else "copy the server's model folder, and name it as `model`"
+    if BASE_WEIGHTS in differ:
+        return f"its base model has other weights than the server's: {hint}"
+    if BASE_PREPROCESSOR in differ:
+        return f"its base model has another tokenizer, chat template or image processor than the server's: {hint}"
+    if FROZEN in differ:
+        return (
+            "the frozen parameters of its model differ from the server's, and are never sent: let the task load the"
+            " same pretrained weights at all sites"
+        )
+    return None
+
+
+def is_base_unchecked(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> bool:
+    """Return whether the server has a base model, and a client with these facts has sent no digest of its own."""
+    return any(key in fingerprints and key not in facts for key in (BASE_WEIGHTS, FROZEN))
 
 
 def _is_minimum(name: str) -> bool:
@@ -85,10 +117,13 @@ def other_code(hello: Hello, fingerprints: Mapping[str, float]) -> list[str]:
 
 def facts_of(hello: Hello) -> dict[str, float]:
     """Return the facts about a client, such as its number of `samples`, without fingerprints."""
+    return without_fingerprints(hello.facts)
+
+
+def without_fingerprints(facts: Mapping[str, float]) -> dict[str, float]:
+    """Return the facts that are no fingerprints."""
     return {
-        key: value
-        for key, value in hello.facts.items()
-        if not key.startswith((SETTING, FILE, COLUMNS, PROTECTED_BUFFERS))
+        key: value for key, value in facts.items() if not key.startswith((SETTING, FILE, COLUMNS, PROTECTED_BUFFERS))
     }
 
 

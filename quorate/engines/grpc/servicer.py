@@ -13,7 +13,14 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
-from quorate.engines.grpc.admission import facts_of, other_code, recipe_problem, version_problem
+from quorate.engines.grpc.admission import (
+    UNCHECKED_BASE,
+    facts_of,
+    is_base_unchecked,
+    other_code,
+    recipe_problem,
+    version_problem,
+)
 from quorate.engines.grpc.data_comparison import compared
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import (
@@ -171,6 +178,8 @@ class Servicer:
 
     def _compare_code(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
         """Tell both sides if the client trains by another version of the task's code; it may be on purpose."""
+        if is_base_unchecked(hello.facts, self._rules.fingerprints):
+            self._sessions.report_problem(session, "may have another base model", UNCHECKED_BASE)
         for name in other_code(hello, self._rules.fingerprints):
             self._sessions.report_problem(session, "trains by other code", f"its `{name}` is not the server's")
             why = f"`{name}` is another version here than on the server; use the same, unless it differs on purpose"

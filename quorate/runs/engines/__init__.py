@@ -108,6 +108,7 @@ class Engine:
         recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)
         recipe, decisions = kind.settled(recipe, size, training, simulated=self.simulated)
         facts = {"batching": None, "parameters": training.layout.numel, **run_folder.samples_of(training)}
+        facts |= run_folder.base_model_of(training)
         return Prepared(recipe, training, facts | decisions | self.facts(recipe, size, training, log))
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:

@@ -30,6 +30,7 @@ class Federation(Engine):
         with readable():
             training = training_of(recipe, data)
         facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}
+        facts |= run_folder.base_model_of(training)
         return Prepared(recipe.with_task(training.task.settled), training, facts | run_folder.skipped_of(training))
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:

@@ -19,7 +19,19 @@ from torch import Tensor
 
 from quorate.core.version import VERSION
 from quorate.engines.grpc.data_comparison import Compare
-from quorate.engines.grpc.protocol import CLASSES, COLUMNS, COMPARES, FILE, LIMIT, PROTECTED_BUFFERS, SETTING
+from quorate.engines.grpc.protocol import (
+    BASE_PREPROCESSOR,
+    BASE_REVISION,
+    BASE_WEIGHTS,
+    CLASSES,
+    COLUMNS,
+    COMPARES,
+    FILE,
+    FROZEN,
+    LIMIT,
+    PROTECTED_BUFFERS,
+    SETTING,
+)
 from quorate.federated.client import Client
 from quorate.federated.round_settings import least_samples
 from quorate.privacy.fixed_point import MultiplePrecision
@@ -27,6 +39,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
 from quorate.tasks.data.description import Description, describe, differences
+from quorate.tasks.models.identity import BaseIdentity
 
 _IGNORED = ("availability",)  # tables of a recipe that may differ between server and clients
 _OWN = (SKIP,)  # settings of a task that depend on the data alone
@@ -106,6 +119,14 @@ def columns_of(task: Task) -> dict[str, float]:
     if isinstance(features, list) and features and (classes := features[-1].get("categories")):
         found[CLASSES] = _number([name.strip().lower() for name in classes])
     return found
+
+
+def base_model_of(base: BaseIdentity | None, *, of_server: bool = False) -> dict[str, float]:
+    """Return a number for each digest of a base model; a server adds the revision that clients need."""
+    base = base or BaseIdentity()
+    digests = {BASE_WEIGHTS: base.weights, BASE_PREPROCESSOR: base.preprocessor, FROZEN: base.frozen}
+    found = {name: _number(digest) for name, digest in digests.items() if digest}
+    return found | ({f"{BASE_REVISION}{base.name}@{base.revision}": 0.0} if of_server and base.revision else {})
 
 
 def description_of(task: Task, recipe: Recipe) -> Description | None:

@@ -29,6 +29,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
+    base_model_of,
     columns_of,
     comparison_of,
     configuration,
@@ -246,7 +247,7 @@ async def run_with_task(
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
     known, compare = comparison_of(training.task, shard, recipe) if compares else NOT_COMPARED
-    known = known | protection_of(clients)
+    known = known | protection_of(clients) | base_model_of(training.base_model)
     problem = _too_few(samples, recipe) or _not_finite(training, shard)
     facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **columns_of(training.task), **known}
     limits, hashes = request_limits(clients), configuration(recipe)

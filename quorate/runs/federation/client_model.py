@@ -32,7 +32,8 @@ def save_model(
     training, folder = clients.training, state / "model"
     parameters = clients.personal(request.tensors["parameters"][0], memory)
     if not (folder / "run.json").exists():
-        run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": number, "federated": True})
+        facts = {"rank": number, "federated": True, **run_folder.base_model_of(training)}
+        run_folder.create(folder, recipe, ENGINE, recipe.workers, data, facts)
     run_folder.save_parameters(folder, parameters, training.layout, training.untrained(parameters))
     digest = run_folder.sha256(*training.layout.views(parameters).values())
     result = run_folder.result_of(folder, digest, {}, request.round, Trace(1).summary(), 0.0)

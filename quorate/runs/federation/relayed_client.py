@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +20,14 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import about_last_run
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import NOT_COMPARED, columns_of, comparison_of, configuration, fingerprints
+from quorate.runs.federation.agreement import (
+    NOT_COMPARED,
+    base_model_of,
+    columns_of,
+    comparison_of,
+    configuration,
+    fingerprints,
+)
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
@@ -83,8 +91,10 @@ async def run_rank(
     shard = shard_of(recipe, task, part)
     if not len(shard):
         raise RunError("this client has no samples to train on", "another --data or --part")
-    work = partial(_work, recipe, task, shard, home, data, log)
     known, compare = comparison_of(task, shard, recipe) if part is None else NOT_COMPARED
+    base = task.base_model or training_of_rank(recipe, task, [1]).base_model
+    known = known | base_model_of(base)
+    work = partial(_work, recipe, replace(task, base_model=base), shard, home, data, log)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **columns_of(task), **known}
     client = RelayClient(
         identity,
@@ -133,7 +143,8 @@ def _work(
         raise RunError(f"the server has started {endpoint.size} ranks, but the recipe has {ranks.size}")
     if not (folder / "run.json").exists():
         shutil.rmtree(folder, ignore_errors=True)  # of a client that ended while it created the folder
-        run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank})
+        base = {} if task.base_model is None else task.base_model.to_facts()
+        run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
     with run_folder.held(folder):
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
         recorder = ClientRecorder(folder, training, trace, participation)

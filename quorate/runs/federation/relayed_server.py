@@ -26,7 +26,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import columns_of, configuration, description_of, fingerprints
+from quorate.runs.federation.agreement import base_model_of, columns_of, configuration, description_of, fingerprints
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
@@ -130,6 +130,7 @@ async def run_server(
     ranks = ranks_of(recipe)
     require_registered(ranks, identity.registry, identity.folder)
     require_settled(recipe)
+    recipe = run_folder.as_begun(recipe, where)
     task = recipe.task(data)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
     require_trainable(recipe.program, training)
@@ -142,10 +143,10 @@ async def run_server(
             return dict(facts["result"])
     else:
         facts = {"id": token_hex(16), "batching": None, "parameters": training.layout.numel}
-        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | run_folder.base_model_of(training))
     with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
         name = run_folder.read(where)["id"]
-        agreed = fingerprints(recipe) | columns_of(task)
+        agreed = fingerprints(recipe) | columns_of(task) | base_model_of(training.base_model, of_server=True)
         data_of, settings = description_of(task, recipe), recipe.federation
         rules = SessionRules(name, configuration(recipe), lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)

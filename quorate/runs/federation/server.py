@@ -31,6 +31,7 @@ from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import (
     WAITING,
+    base_model_of,
     columns_of,
     configuration,
     description_of,
@@ -194,6 +195,7 @@ async def run_server(
             on_listening = _known
     if (where / "run.json").exists():
         require_same_recipe(where, recipe)
+        recipe = run_folder.as_begun(recipe, where)
         if run_folder.is_over(where):
             with run_folder.locked(where):
                 await inform(where, recipe, identity, address, log, on_listening)
@@ -209,9 +211,8 @@ async def run_server(
     if audited:
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
-        run_folder.create(
-            where, recipe, ENGINE, recipe.workers, data, {"batching": "exact", "parameters": training.layout.numel}
-        )
+        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_of(training)}
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
     with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)
         return await _serve(run, identity, address, companion, on_listening, answer or answer_of(recipe))
@@ -297,6 +298,7 @@ async def _serve(
         with recorded_rounds(run, exchange, trace, resumed, ledger, progress=evaluated, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
             agreed = fingerprints_and_limits(recipe) | columns_of(run.training.task) | protection_of(clients)
+            agreed |= base_model_of(clients.training.base_model, of_server=True)
             data = description_of(run.training.task, recipe)
             rules = SessionRules(
                 store.run,

@@ -32,6 +32,7 @@ from quorate.federated.audits import require_data
 from quorate.federated.client import ClientTask, client_of
 from quorate.federated.remote_evaluation import compare
 from quorate.runs import run_folder
+from quorate.runs.federation.agreement import base_model_of
 from quorate.runs.federation.client import secrets_of
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import (
@@ -135,7 +136,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
         with with_own_budget(exchange, recipe, number, home / f"client-{number}") as charged:
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
-    facts = {"samples": float(clients.samples(number, shard))}
+    facts = {"samples": float(clients.samples(number, shard)), **base_model_of(training.base_model)}
     runtime = ClientRuntime(handle, request_limits(clients), configuration(recipe), facts)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.enter), home)
 
@@ -166,6 +167,7 @@ def serve(
     """
     require_federated(recipe)
     torch.set_num_threads(1)
+    recipe = run_folder.as_begun(recipe, where)
     training = training_of(recipe, data)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:
         require_data(training, recipe.workers)
@@ -174,9 +176,8 @@ def serve(
         if run_folder.is_over(where):
             return dict(run_folder.read(where)["result"])
     else:
-        run_folder.create(
-            where, recipe, ENGINE, recipe.workers, data, {"batching": "exact", "parameters": training.layout.numel}
-        )
+        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_of(training)}
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
     with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
         return _serve(OpenRun(where, recipe, recipe.workers, lambda: training, log=log), grid, poll)
 
@@ -199,10 +200,11 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
         with recorded_rounds(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
+            base = base_model_of(clients.training.base_model, of_server=True)
             server = FlowerServer(
                 grid,
                 store,
-                NodeLimits(configuration(recipe), reply_limits(clients), recipe.federation),
+                NodeLimits(configuration(recipe), reply_limits(clients), recipe.federation, base),
                 size,
                 recorder=records.recorder,
                 trace=trace,

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from quorate.core import registry
 from quorate.core.cluster import Cluster
@@ -28,16 +28,25 @@ from quorate.exchange.sparse_collectives.gather import gather
 from quorate.programs import Plan
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
-from quorate.tasks.data_gate import get_gate
+from quorate.tasks.data_gate import get_gate, list_pretrained_models
 from quorate.training.lr_schedules import Product
 from quorate.training.optimizer import Optimizer, optimizer_class
+
+if TYPE_CHECKING:
+    from quorate.tasks.models.identity import BaseIdentity
 
 TABLES = "quorate.runs.recipe.tables"
 
 # The task
 
 
-def load_task(task: Mapping[str, Any], program: Mapping[str, Any], folder: Path, data: Path | None) -> Any:
+def load_task(
+    task: Mapping[str, Any],
+    program: Mapping[str, Any],
+    folder: Path,
+    data: Path | None,
+    base: BaseIdentity | None = None,
+) -> Any:
     """Load a task: a `Task`, or one of another workload.
 
     Args:
@@ -45,11 +54,17 @@ def load_task(task: Mapping[str, Any], program: Mapping[str, Any], folder: Path,
         program: the recipe's table.
         folder: where files that the recipe names are looked for.
         data: the folder of data sets, if one was given.
+        base: the base model with which the run began; None for a new run.
 
     Raises:
         QuorateError: if the task can't be loaded, or is of another kind than the program trains.
     """
     make = task_function(task, folder, data)
+    for name in list_pretrained_models(task):
+        from quorate.tasks.models.base_model import find_base_model
+
+        place, base = find_base_model(name, folder, base, takes_images=task["name"] == "images")
+        make = partial(make, model=place)
     try:
         with after_import(make.func):
             made: Any = make()
@@ -63,6 +78,8 @@ def load_task(task: Mapping[str, Any], program: Mapping[str, Any], folder: Path,
     if getattr(made, "workload", None) is None:
         raise RecipeError(f"task `{task['name']}` must return a quorate.tasks.Task, got {made!r}")
     require_kind(type(made), task, program, folder)
+    if isinstance(made, Task) and base is not None:
+        made = replace(made, base_model=base)
     if isinstance(made, Task) and WEIGHTS in task and WEIGHTS not in make.keywords:
         if (gate := get_gate()) is not None:  # safetensors opens files past the gate's audit hook
             gate.require_file(folder / task[WEIGHTS], task[WEIGHTS])

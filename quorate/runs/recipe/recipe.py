@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Annotated, Any, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import tomli_w
 from pydantic import BaseModel, Field
@@ -59,6 +59,9 @@ from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
+if TYPE_CHECKING:
+    from quorate.tasks.models.identity import BaseIdentity
+
 Seed = Annotated[int, Field(ge=0, lt=limits.SEED + 1)]
 
 _EVALUATIONS = 50  # of a federation's model, by default
@@ -97,6 +100,7 @@ class Recipe:
         workers: the number of workers, unless the command line gives another.
         tables: the recipe's parts, defaults filled in.
         epochs: in place of the program's `steps`, until the number of samples is known; see `with_steps`.
+        base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
     """
 
     name: str
@@ -119,6 +123,7 @@ class Recipe:
     privacy: PrivacySettings = field(default_factory=PrivacySettings)
     epochs: int | None = None
     diagnosis: DiagnosisSettings = field(default_factory=DiagnosisSettings)
+    base_model: BaseIdentity | None = field(default=None, compare=False)
 
     def training(self, size: int, data: Path | None, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
         """Load the task, and partition its data among the ranks that train.
@@ -162,7 +167,7 @@ class Recipe:
         return dense
 
     def _load(self, data: Path | None) -> Any:
-        task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data)
+        task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
             buffers = self.buffers if self.buffers != BufferSettings() else task.buffers

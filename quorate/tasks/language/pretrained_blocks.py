@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.tasks.language.rows import Held, Part, attention, last_rows, positions
+from quorate.tasks.models.pretrained import options_of
 
 _ATTENTION = "quorate"  # the name of our attention in `transformers`
 
@@ -159,8 +160,8 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
         held: what is needed of it: the rest is never read. None: all.
     """
     if held is None:
-        return transformers.AutoModelForCausalLM.from_pretrained(name, trust_remote_code=False).float()
-    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        return transformers.AutoModelForCausalLM.from_pretrained(name, **options_of(name)).float()
+    config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
     with torch.device("meta"):
         whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
 
@@ -178,7 +179,7 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
     if not held.ends:
         config.tie_word_embeddings = False
     kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__})
-    return kind.from_pretrained(name, config=config, dtype=torch.float32, trust_remote_code=False)
+    return kind.from_pretrained(name, config=config, dtype=torch.float32, **options_of(name))
 
 
 class _Absent(nn.Module):

@@ -10,12 +10,34 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from quorate.core import extras
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.data_gate import DataGate, DataRefused, get_gate
+
+
+class ModelName(str):
+    """The name of a model on a hub with the revision to load, or the path of a model's folder; see `options_of`."""
+
+    revision = ""
+    keeps_dtype = False
+    """Whether a classifier has its checkpoint's dtype, as in runs that began before version 0.4."""
+
+    @classmethod
+    def at(cls, name: str, revision: str) -> ModelName:
+        """Return the name of a model at a revision."""
+        made = cls(name)
+        made.revision = revision
+        return made
+
+
+def options_of(name: str) -> dict[str, Any]:
+    """Return the arguments that each `from_pretrained` needs, so that it loads the revision of the run."""
+    revision = getattr(name, "revision", "")
+    return {"trust_remote_code": False, **({"revision": revision} if revision else {})}
 
 
 class Classifier(nn.Module):
@@ -38,7 +60,7 @@ class Classifier(nn.Module):
 
 
 def classifier(name: str, kind: str, classes: int, padding: int | None = None) -> Classifier:
-    """Return a pretrained model whose last layer is new.
+    """Return a pretrained model whose last layer is new, in float32: in half precision, small updates are rounded away.
 
     Args:
         kind: "AutoModelForImageClassification" or "AutoModelForSequenceClassification".
@@ -47,16 +69,39 @@ def classifier(name: str, kind: str, classes: int, padding: int | None = None) -
         RecipeError: if `transformers` is not installed, or has no such model.
     """
     with loading(name) as transformers:
-        settings = {"num_labels": classes, "ignore_mismatched_sizes": True}
-        return Classifier(
-            getattr(transformers, kind).from_pretrained(name, trust_remote_code=False, **settings), padding
-        )
+        dtype = "auto" if getattr(name, "keeps_dtype", False) else torch.float32
+        settings = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": dtype}
+        return Classifier(getattr(transformers, kind).from_pretrained(name, **options_of(name), **settings), padding)
 
 
 def tokenizer(name: str) -> Any:
     """Return the tokenizer of a pretrained model; see `classifier`."""
     with loading(name) as transformers:
-        return transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+        return transformers.AutoTokenizer.from_pretrained(name, **options_of(name))
+
+
+def image_processor(name: str) -> Any:
+    """Return the image processor of a pretrained model; None if it has none. See `classifier`."""
+    with loading(name) as transformers:
+        from transformers.models.auto.image_processing_auto import AutoImageProcessor  # this needs no torchvision
+
+        options = options_of(name)
+
+        def read(file: str) -> dict[str, Any]:
+            lenient = {"revision": options.get("revision"), "_raise_exceptions_for_missing_entries": False}
+            path = transformers.utils.cached_file(name, file, **lenient)
+            return {} if path is None else dict(json.loads(Path(path).read_bytes()))
+
+        has_own = read("preprocessor_config.json") or "image_processor" in read("processor_config.json")
+        if not has_own and "pretrained_cfg" not in read("config.json"):  # where checkpoints of timm have it
+            return None
+        try:
+            # Pillow's backend gives the same pixels whether or not a machine has torchvision.
+            return AutoImageProcessor.from_pretrained(name, backend="pil", **options)
+        except ImportError as error:
+            raise RecipeError(
+                f"the image processor of `{name}` needs another package: {short(error)}", "install that package"
+            ) from error
 
 
 @contextmanager

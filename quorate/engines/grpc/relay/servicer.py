@@ -8,7 +8,14 @@ from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
-from quorate.engines.grpc.admission import facts_of, other_code, recipe_problem, version_problem
+from quorate.engines.grpc.admission import (
+    UNCHECKED_BASE,
+    facts_of,
+    is_base_unchecked,
+    other_code,
+    recipe_problem,
+    version_problem,
+)
 from quorate.engines.grpc.data_comparison import compared
 from quorate.engines.grpc.protocol import KEEPALIVE, Hello, Refusal, Welcome
 from quorate.engines.grpc.relay.members import Member
@@ -91,6 +98,8 @@ class RelayServicer:
             return None
         if self._rejects(self._absent(member, name, attendance.process), number, name, stream):
             return None
+        if is_base_unchecked(hello.facts, self._rules.fingerprints):
+            self._rules.log(Problem(f"client {number} `{name}` may have another base model: {UNCHECKED_BASE}"))
         for file in other_code(hello, self._rules.fingerprints):
             self._rules.log(Problem(f"client {number} `{name}` trains by other code: its `{file}` is not the server's"))
         if member.stream is not None:

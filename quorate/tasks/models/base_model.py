@@ -1,0 +1,198 @@
+"""Finds the pretrained model that a recipe names, and checks that it is the one with which a run began."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import warnings
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.tasks.models.digests import digest_files, digest_value
+from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
+from quorate.tasks.models.pretrained import ModelName, image_processor, loading, options_of, tokenizer
+
+_CHECKPOINTS = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+)
+"""The files that `from_pretrained` looks for, in its order."""
+_ADAPTERS = ("adapter_model.safetensors", "adapter_model.bin")
+_PROCESSOR_SETTINGS = (
+    *("do_resize", "size", "resample", "crop_pct", "do_center_crop", "crop_size", "do_rescale", "rescale_factor"),
+    *("do_normalize", "image_mean", "image_std", "do_flip_channel_order", "rescale_offset", "include_top"),
+    "data_config",
+)
+_PROBE = "The Quick brown fox, 1234"  # shows merges, lower-casing and added special tokens
+_WHERE = f"set {VARIABLE} to the folder of the model with which the run began"
+
+
+def find_base_model(
+    name: str, folder: Path, expected: BaseIdentity | None, *, takes_images: bool
+) -> tuple[ModelName, BaseIdentity]:
+    """Return the name by which a recipe's pretrained model is loaded on this machine, and its identity.
+
+    Args:
+        name: `model` of the recipe's [task].
+        folder: the recipe's.
+        expected: what a run has stored; None for a new run.
+        takes_images: whether the model has an image processor, and not a tokenizer.
+
+    Raises:
+        QuorateError: if the model can't be found, or is not the expected one.
+    """
+    if expected is None or not expected.weights:
+        place = _list_places(name, folder, expected)[0]
+        found = _identify(place, takes_images)
+        if expected is not None:
+            _warn(f"this run has no digest of its base model, as runs before version 0.4: `{place}` is used unchecked")
+        elif os.environ.get(VARIABLE):
+            _warn(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
+        elif place != name and os.path.isdir(name):
+            _warn(f"the base model is `{place}`, beside the recipe, and not `{name}` in the working directory")
+        pinned = _pin(place, found)
+        pinned.keeps_dtype = expected is not None and expected.is_old
+        return pinned, found
+    errors = list[RecipeError | RunError]()
+    for place in _list_places(name, folder, expected):
+        try:
+            found = _identify(place, takes_images)
+            _require_same(place, found, expected)
+        except (RecipeError, RunError) as error:
+            errors.append(error)
+        else:
+            return _pin(place, found), found
+    if type(errors[0]) is RecipeError:
+        raise RecipeError(errors[0].problem, _WHERE) from errors[0]
+    raise errors[0]
+
+
+def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list[ModelName]:
+    """Return where the model may be, the most likely place first.
+
+    Raises:
+        RunError: if it was in a folder, which is gone.
+    """
+    if given := os.environ.get(VARIABLE):
+        if os.path.isdir(path := os.path.expanduser(given)):
+            return [ModelName(path)]
+        if (hub := re.fullmatch(r"([\w.-]+(?:/[\w.-]+)?)@([\w./-]+)", given)) is None:
+            raise RunError(
+                f"{VARIABLE} is `{given}`, which is no folder",
+                f"set it to a model's folder or to NAME@REVISION of a model hub, or unset {VARIABLE}",
+            )
+        return [ModelName.at(hub[1], hub[2])]
+    paths = [os.path.join(folder, os.path.expanduser(name)), name]
+    if expected is not None and not expected.weights:
+        paths.reverse()  # versions before 0.4 looked in the working directory
+    was_folder = expected is not None and os.path.isabs(expected.name)
+    if expected is not None and was_folder:
+        paths = [expected.from_run, expected.name, *paths]
+    real = dict.fromkeys(os.path.realpath(each) for each in paths if name and os.path.isdir(each))
+    places = [ModelName(name if each == os.path.realpath(name) else each) for each in real]
+    if expected is not None and expected.revision and not os.path.isdir(expected.name):
+        return [*places, ModelName.at(expected.name, expected.revision)]
+    if expected is not None and was_folder and not places:
+        raise RunError(f"the run's base model is not in `{expected.name}` any more", _WHERE)
+    return places or [ModelName(name)]
+
+
+def _pin(place: ModelName, found: BaseIdentity) -> ModelName:
+    """Return a name that keeps loading the same files when the model changes on its hub."""
+    return ModelName.at(found.name, found.revision) if found.revision else place
+
+
+def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
+    """Return the identity of the model in a folder or on a hub."""
+    with loading(place) as transformers:
+        name, revision = str(place), ""
+        if os.path.isdir(place):
+            name = os.path.realpath(place)
+        elif config := _find_file(transformers, place, "config.json", "adapter_config.json"):
+            revision = config.parent.name  # the hub's cache has a folder for each commit
+            place = ModelName.at(name, revision)
+        try:
+            weights = _digest_weights(transformers, place, {name})
+        except (QuorateError, OSError, MemoryError):
+            raise
+        except Exception as error:  # each format has errors of its own
+            raise ValueError(f"its files are damaged: {error}") from error
+    preprocessor = _digest_processor(place) if takes_images else _digest_tokenizer(place)
+    return BaseIdentity(name, revision, weights=weights, preprocessor=preprocessor)
+
+
+def _find_file(transformers: Any, place: str, *names: str) -> Path | None:
+    """Return the first of some files that a model has; it is downloaded if it is not in the hub's cache."""
+    revision = options_of(place).get("revision")
+    for name in names:
+        path = transformers.utils.cached_file(
+            str(place), name, revision=revision, _raise_exceptions_for_missing_entries=False
+        )
+        if path is not None:
+            return Path(path)
+    return None
+
+
+def _digest_weights(transformers: Any, place: str, seen: set[str]) -> str:
+    """Return the digest of a model's checkpoint, and of its adapters and their base if it has some; "" without any."""
+    path = _find_file(transformers, place, "config.json")
+    config = {} if path is None else json.loads(path.read_bytes())
+    own, digest = config.get("transformers_weights"), ""
+    if (first := _find_file(transformers, place, *([own] if own else _CHECKPOINTS))) is not None:
+        files = [first]
+        if first.suffix == ".json":
+            shards = sorted(set(json.loads(first.read_bytes())["weight_map"].values()))
+            files = [_find_file(transformers, place, each) or first.with_name(each) for each in shards]
+        digest = digest_files(files, str(config.get("model_type", "")))
+    if (path := _find_file(transformers, place, "adapter_config.json")) is None:
+        return digest
+    base = str(json.loads(path.read_bytes()).get("base_model_name_or_path") or "")
+    if not digest and base and base not in seen:
+        digest = _digest_weights(transformers, base, seen | {base})
+    adapters = _find_file(transformers, place, *_ADAPTERS)
+    return digest if adapters is None else digest_value([digest, digest_files([adapters])])
+
+
+def _digest_tokenizer(place: str) -> str:
+    tokens = tokenizer(place)
+    special = [tokens.bos_token_id, tokens.eos_token_id, tokens.pad_token_id]
+    try:
+        probe = list(tokens(_PROBE)["input_ids"])
+    except Exception:  # `tokenizers` raises this class for a word that a small vocabulary lacks
+        probe = []
+    return digest_value([tokens.get_vocab(), special, tokens.chat_template, probe])
+
+
+def _digest_processor(place: str) -> str:
+    processor = image_processor(place)
+    settings = {} if processor is None else json.loads(processor.to_json_string())
+    return digest_value({key: settings.get(key) for key in _PROCESSOR_SETTINGS})
+
+
+def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> None:
+    """Refuse another model than the expected one.
+
+    Raises:
+        RunError: with what differs.
+    """
+    was = f"`{expected.name}`" + (f" at revision {expected.revision}" if expected.revision else "")
+    if found.weights != expected.weights:
+        raise RunError(
+            f"`{place}` has other weights than the base model with which the run began, {was}: their digest is"
+            f" {found.weights[:12] or 'empty'}, not {expected.weights[:12]}",
+            f"{_WHERE}; {IGNORE}",
+        )
+    if found.preprocessor != expected.preprocessor:
+        raise RunError(
+            f"`{place}` has the weights of the run's base model, {was}, but another tokenizer, chat template or image"
+            " processor",
+            f"{_WHERE}; {IGNORE}",
+        )
+
+
+def _warn(text: str) -> None:
+    warnings.warn(QuorateWarning(text), stacklevel=3)

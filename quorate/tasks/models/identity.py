@@ -1,0 +1,92 @@
+"""The identity of a base model: the weights that a training begins with, and neither sends nor stores."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from quorate.core.errors import RunError
+
+KEY = "base_model"
+"""The entry of `run.json` that holds a `BaseIdentity`."""
+VARIABLE = "QUORATE_BASE_MODEL"
+"""The environment variable that says where the base model is on this machine: a folder, or NAME@REVISION of a hub."""
+IGNORE = f"to use it anyway, remove `{KEY}` from the run's run.json"
+
+
+@dataclass(frozen=True)
+class BaseIdentity:
+    """What identifies a base model, and where it was found; all is empty if there is none, or it is not known.
+
+    Args:
+        name: the model's name on a hub, or the absolute path of its folder.
+        revision: the commit on the hub.
+        from_run: the path of the folder, relative to the run's folder.
+        weights: SHA-256 of the tensors of its checkpoint.
+        preprocessor: SHA-256 of its tokenizer, or of the settings of its image processor.
+        frozen: SHA-256 of the frozen parameters of a model that the user's own code builds.
+        frozen_stored: whether the run's `parameters.safetensors` holds these, so that predictions don't need them.
+        is_old: whether the run began before version 0.4, which loads a classifier in its checkpoint's dtype.
+    """
+
+    name: str = ""
+    revision: str = ""
+    from_run: str = ""
+    weights: str = ""
+    preprocessor: str = ""
+    frozen: str = ""
+    frozen_stored: bool = False
+    is_old: bool = False
+
+    @classmethod
+    def read(cls, facts: Mapping[str, Any]) -> BaseIdentity:
+        """Return the identity that a `run.json` holds.
+
+        Raises:
+            RunError: if the entry is damaged.
+        """
+        entry = facts.get(KEY) or {}
+        types = {each.name: type(each.default) for each in fields(cls)}
+        if not isinstance(entry, Mapping) or any(
+            type(entry.get(key, kind())) is not kind for key, kind in types.items()
+        ):
+            raise RunError(f"`{KEY}` in the run's run.json is damaged", "remove it, or copy the file again")
+        return cls(**{key: value for key, value in entry.items() if key in types})
+
+    def to_facts(self) -> dict[str, Any]:
+        """Return the entry of `run.json`; {} if there is no base model."""
+        entry = {key: value for key, value in asdict(self).items() if value}
+        return {KEY: entry} if entry else {}
+
+    def relative_to(self, run: Path) -> BaseIdentity:
+        """Return the identity with the way from a run's folder to the model's, so that both can be moved together."""
+        if not os.path.isabs(self.name) or Path(self.name).drive != run.resolve().drive:
+            return self
+        return replace(self, from_run=os.path.relpath(self.name, run.resolve()))
+
+    def with_frozen(self, model: nn.Module, trained_later: Collection[str] = ()) -> BaseIdentity:
+        """Return the identity with the digest of a model's frozen parameters, unless a checkpoint identifies them.
+
+        Raises:
+            RunError: if it has another digest of them already.
+        """
+        if self.weights or (not self.frozen and all(each.requires_grad for each in model.parameters())):
+            return self
+        if any(each.is_meta for each in model.parameters()):  # of a divided model
+            return self
+        from quorate.tasks.models.digests import digest_frozen
+
+        frozen = digest_frozen(model, trained_later)
+        if self.frozen and frozen != self.frozen:
+            raise RunError(
+                "the frozen parameters of the task's model are not those with which the run began: their digest is"
+                f" {frozen[:12] or 'empty'}, not {self.frozen[:12]}",
+                f"let the task load the same pretrained weights as then, and freeze the same layers; {IGNORE}",
+            )
+        stored = bool(frozen) and dict(model.named_parameters()).keys() <= model.state_dict().keys()
+        return replace(self, frozen=frozen, frozen_stored=stored)
