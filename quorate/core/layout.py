@@ -34,6 +34,8 @@ class Layout:
         module: that was laid out; None for a part of one.
         first_steps: (name, first step in which it is trained) per parameter that is frozen before.
         frozen: names of the parameters that are frozen in a step; None: the layout is that of no step. See `at`.
+        often_unused: names of parameters whose gradient counts as missing if it is 0, since the run's messages don't
+            say whether it is; see `quorate.core.missing_gradients`.
     """
 
     places: tuple[tuple[str, torch.Size, int], ...]
@@ -43,6 +45,7 @@ class Layout:
     module: nn.Module | None = field(default=None, repr=False, compare=False)
     first_steps: tuple[tuple[str, int], ...] = ()
     frozen: frozenset[str] | None = None
+    often_unused: frozenset[str] = frozenset()
 
     @classmethod
     def of(
@@ -68,7 +71,9 @@ class Layout:
         if len(dtypes) > 1:
             raise RecipeError(
                 f"the model's parameters must have one dtype, but have {', '.join(sorted(map(str, dtypes)))}",
-                "convert the model, e.g. by `model.float()`",
+                "keep complex parameters as `torch.view_as_real(weight)`, and call `torch.view_as_complex` in `forward`"
+                if any(each.is_complex for each in dtypes)
+                else "convert the model, e.g. by `model.float()`",
             )
         layout = cls(tuple(places), offset, dtypes.pop(), module=module, first_steps=tuple(later.items()))
         return layout.with_buffers(module, buffers)
@@ -89,6 +94,22 @@ class Layout:
             return self
         end = self.numel - self.buffers
         return replace(self, places=tuple(place for place in self.places if place[2] < end), numel=end, buffers=0)
+
+    @cached_property
+    def entries(self) -> dict[str, slice]:
+        """The entries of each parameter that has any, by name; without buffers."""
+        places = self.parameters.places
+        return {name: slice(offset, offset + shape.numel()) for name, shape, offset in places if shape.numel()}
+
+    def first_entries(self, device: torch.device) -> Tensor:
+        """Return the position of the first entry of each parameter in `entries`."""
+        if device not in self._first_entries:
+            self._first_entries[device] = torch.tensor([each.start for each in self.entries.values()], device=device)
+        return self._first_entries[device]
+
+    @cached_property
+    def _first_entries(self) -> dict[torch.device, Tensor]:
+        return {}
 
     def at(self, step: int) -> Layout:
         """Return the layout of a step, counted from 0, which knows its `frozen` parameters."""
@@ -114,7 +135,7 @@ class Layout:
 
         A parameter of which only some entries are inside has the shape (n,) of these, and the name "name[a:b]".
         """
-        places, first_steps, later = [], [], dict(self.first_steps)
+        places, first_steps, later, unused = [], [], dict(self.first_steps), set[str]()
         for whole, shape, offset in self.places:
             first, last, name = max(start, offset), min(stop, offset + shape.numel()), whole
             if first >= last:
@@ -124,8 +145,17 @@ class Layout:
             places.append((name, shape, first - start))
             if whole in later:
                 first_steps.append((name, later[whole]))
+            if whole in self.often_unused:
+                unused.add(name)
         buffers = max(0, stop - max(start, self.numel - self.buffers))
-        return Layout(tuple(places), stop - start, self.dtype, buffers, first_steps=tuple(first_steps))
+        return Layout(
+            tuple(places),
+            stop - start,
+            self.dtype,
+            buffers,
+            first_steps=tuple(first_steps),
+            often_unused=frozenset(unused),
+        )
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
         """Return views of a flat tensor (d,), by parameter name, in the parameters' shapes."""

@@ -24,6 +24,7 @@ from quorate.core.errors import NOT_FINITE, RecipeError, RunError
 from quorate.core.group_node import GroupNode
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, MessageProperties, Ragged, Visibility, require, require_shapes, size_in_bytes
+from quorate.core.missing_gradients import find_marked, set_marks, without_marks
 from quorate.core.node import Node, once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.core.state_names import clear_residuals
@@ -169,9 +170,27 @@ class Exchange:
         if isinstance(node, GroupNode):
             at = at._replace(rank=node.rank, size=node.size)
         share = 1.0 if weighted else 1 / node.size if weights is None else weights[node.rank]
+        if self.layout is not None and self.layout.often_unused and len(update) == self.layout.numel:
+            return self._exchange_with_marks(node, update, state, at, weights, weighted)
         if frozen := self.frozen_entries(at):
             return self._exchange_with_frozen(node, update, state, at, share, weights, frozen)
         return self._method(update)(self, node, update, state, at, share, weights)
+
+    async def _exchange_with_marks(
+        self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
+    ) -> tuple[Tensor, State]:
+        """Exchange gradients, and one number for each parameter, which says whether any worker has a gradient of it."""
+        assert self.layout is not None
+        own, names = find_marked(self.layout, update), list(self.layout.entries)
+        total, state = await self._without_marks(node, update, state, at, weights, weighted=weighted)
+        users = await node.all_reduce(torch.tensor([float(name not in own) for name in names], device=total.device))
+        missing = [name for name, count in zip(names, users.tolist(), strict=True) if not count]
+        return set_marks(self.layout, total.clone(), missing), state
+
+    @cached_property
+    def _without_marks(self) -> Exchange:
+        assert self.layout is not None
+        return replace(self, layout=replace(self.layout, often_unused=frozenset()))
 
     async def _exchange_without_overflow(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
@@ -294,7 +313,7 @@ class Exchange:
             update.mul_(share)
         head, side, state = self.codec.encode(update, state, at)
         total = await self.collective(node, head)
-        return self.codec.decode(total, side, update, at), state
+        return without_marks(self.layout, self.codec.decode(total, side, update, at)), state
 
     async def _run_codec_collective(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -304,7 +323,8 @@ class Exchange:
             self.on_update(update, at)
         self.require_finite(update, _named(node, at))
         codec = cast("CollectiveCodec", self.codec)
-        return await codec.meet(node, update, state, at, share, self.collective)
+        total, state = await codec.meet(node, update, state, at, share, self.collective)
+        return without_marks(self.layout, total), state
 
     async def _gather_and_aggregate(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -426,7 +446,7 @@ class Exchange:
                 ]
             )
         adversary = self.adversary if self.injects_at_aggregation else None
-        return combine(
+        total = combine(
             self.aggregator,
             updates,
             weights,
@@ -437,6 +457,7 @@ class Exchange:
             adversary=adversary,
             on_scores=self.on_scores,
         )
+        return total if isinstance(self.codec, Identity) else without_marks(layout, total)
 
     def _forged(self, update: Tensor, at: StepContext) -> Tensor:
         """Return the update that this worker sends: a forged one if it is Byzantine."""

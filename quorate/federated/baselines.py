@@ -48,7 +48,7 @@ def train_locally(
                 client, shard = clients[place]
                 view = local(client, time, shard, {})
                 view = replace(view, numbers={"factor": learning_rate(time * rounds // times, view.clients)})
-                works[place] = view.work(start, purpose="alone")
+                works[place] = replace(view.work(start, purpose="alone"), rounds_before=time * rounds // times)
         for place, trained in zip(works, train(list(works.values())), strict=True):
             models[place] = trained if isinstance(trained, QuorateError) else trained.parameters
     return [_diverged() if isinstance(each, Tensor) and not each.isfinite().all() else each for each in models]
@@ -93,6 +93,8 @@ def train_centrally(
     """
     count, batch = segments(rounds), local.settings.batch
     size = local.samples if batch == "full" else min(batch, local.samples)
+    of_round = 1 if batch == "full" else max(1, local.samples // (local.clients * batch))
+    scheduled = rounds * local.settings.epochs * of_round  # the steps of an average client's scheduler
     for segment in range(first, count):
         share = samples * (segment + 1) // count - samples * segment // count
         steps = math.ceil(share / size)
@@ -112,6 +114,7 @@ def train_centrally(
             learning_rate(segment * rounds // count, local.clients),
             max_steps=steps,
             smallest_batch=local.smallest_batch,
+            scheduler_steps=[(segment * steps + step) * scheduled // (count * steps) for step in range(steps)],
         )
         (trained,) = train([work])
         if isinstance(trained, QuorateError):

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
+from quorate.core.missing_gradients import empty_sum, find_marked, mark
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.tasks.data import epoch_order
@@ -30,7 +31,7 @@ class LocalSettings:
     """How clients train, where their algorithm does not decide otherwise.
 
     Args:
-        optimizer: of the client; its state is reset in every round.
+        optimizer: of the client; its state is reset in every round, but its scheduler continues.
         epochs: E, local epochs: passes over the client's samples, at least 1.
         batch: B, samples of a step; "full": all.
 
@@ -139,6 +140,7 @@ class Local:
             trainable,
             None if allowed is None else math.ceil(share * allowed),
             smallest_batch=self.smallest_batch,
+            rounds_before=self.round,
         )
 
     def accumulation(self, at: Tensor, samples: Tensor) -> LocalWork:
@@ -177,6 +179,8 @@ class LocalWork:
         accumulates: take no step, but return the mean gradient over all samples at `start`.
         smallest_batch: samples that the model needs in a step; if an epoch's last batch is smaller, the one before it
             takes its samples as well.
+        rounds_before: a script's scheduler begins where it is after so many times all steps of the epochs.
+        scheduler_steps: the scheduler's step for each local step, in place of those that follow `rounds_before`.
     """
 
     start: Tensor
@@ -193,6 +197,8 @@ class LocalWork:
     max_steps: int | None = None
     accumulates: bool = False
     smallest_batch: int = 1
+    rounds_before: int = 0
+    scheduler_steps: Sequence[int] | None = None
 
     def _sizes_of(self, samples: int) -> list[int]:
         """Return the sizes of an epoch's batches."""
@@ -220,12 +226,23 @@ class LocalWork:
     @cached_property
     def sizes(self) -> list[int]:
         """The sizes of the batches, in order."""
+        return self._all_sizes() if self.max_steps is None else self._all_sizes()[: self.max_steps]
+
+    @property
+    def schedule(self) -> Sequence[int]:
+        """The step of a script's scheduler, counted from 0, for each batch."""
+        if self.scheduler_steps is not None:
+            return self.scheduler_steps
+        steps = len(self._all_sizes())
+        return range(self.rounds_before * steps, (self.rounds_before + 1) * steps)
+
+    def _all_sizes(self) -> list[int]:
         sizes = list[int]()
         orders = self.orders
         lengths = orders.lengths if isinstance(orders, ShuffledEpochs) else [order.shape[0] for order in orders]
         for n in lengths:
             sizes += self._sizes_of(n)
-        return sizes if self.max_steps is None else sizes[: self.max_steps]
+        return sizes
 
     @property
     def samples(self) -> int:
@@ -312,16 +329,21 @@ def train(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], layout: Lay
     anchor, losses = work.start if work.anchor is None else work.anchor, []
     frozen = () if work.trainable is None else _complement(work.trainable, layout.numel)
     end = layout.numel - layout.buffers  # of what is trained by gradients
-    for batch in work.batches:
+    for batch, step_number in zip(work.batches, work.schedule, strict=False):
         loss, slope = gradient(parameters, batch)
+        missing = find_marked(layout, slope) if work.proximal or work.shift is not None else ()
         if work.proximal:
             slope[:end].add_(parameters[:end], alpha=work.proximal).sub_(anchor[:end], alpha=work.proximal)
         if work.shift is not None:
             slope[:end] += work.shift[:end]
+        for place in (layout.entries[name] for name in missing):
+            is_pulled = work.proximal and not torch.equal(parameters[place], anchor[place])
+            if not is_pulled and (work.shift is None or not work.shift[place].any()):
+                mark(slope[place])  # the algorithm adds no gradient either
         for place in frozen:
             slope[place] = 0
         before = [parameters[place].clone() for place in frozen]
-        parameters, state = update(parameters, slope, state, work.factor)
+        parameters, state = update(parameters, slope, update.scheduled(state, step_number), work.factor)
         for place, values in zip(frozen, before, strict=True):
             parameters[place] = values  # weight decay or momentum may have changed them
         losses.append(loss)
@@ -339,7 +361,7 @@ def _plain_step(gradient: object, layout: Layout, work: LocalWork) -> Callable[[
 
 def _accumulate(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], work: LocalWork) -> Trained:
     """Return the mean of loss and gradient over all samples; each batch is one step."""
-    total, loss, samples = torch.zeros_like(work.start), 0.0, work.samples
+    total, loss, samples = empty_sum(work.start), 0.0, work.samples
     for batch in work.batches:
         value, slope = gradient(work.start, batch)
         total.add_(slope, alpha=batch.size / samples)

@@ -157,7 +157,11 @@ def train_privately(
         batches = poisson_batches(shard, steps, batch, random)
         noise = settings.example_noise_multiplier
         private = PrivateGradient(gradient, settings.example_clip_norm, noise, batch, random)
-        return train(private, gradient.layout, replace(work, orders=private.marked(batches), batch="full"))
+        return train(
+            private,
+            gradient.layout,
+            replace(work, orders=private.marked(batches), batch="full", scheduler_steps=work.schedule),
+        )
     except QuorateError as error:
         return error
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged, described, size_in_bytes
+from quorate.core.missing_gradients import empty_sum
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import Codec, Plain
@@ -155,7 +156,7 @@ class ServerModel:
         """
         for name in (*_NUMBERS, *self._algorithm.tells()):
             value = reply.numbers.get(name)
-            if value is None or not math.isfinite(value) or value < 0:
+            if value is None or not math.isfinite(value) or (value < 0 and name != "loss"):
                 return f"its `{name}` is {value}"
         if self._protected is not None:
             return self._validate_protected(reply)
@@ -168,7 +169,7 @@ class ServerModel:
                 update = self._uplink.decode(message, like, self._context(name, reply))
             except (QuorateError, LookupError) as error:
                 return f"its `{name}` can't be decoded: {error}"
-            square = float(torch.dot(update, update))
+            square = float(torch.vdot(update, update).real)
             if not math.isfinite(square) and not update.isfinite().all():
                 return f"its `{name}` holds NaN or infinity"
             if name == _UPDATE:
@@ -319,7 +320,8 @@ class ServerModel:
                 )
             clients = [reply.client for reply in replies]
             return uplink.combine(updates, weights, self._context(name, replies[-1]), clients)
-        total, lazy_sum = torch.zeros_like(like), UpdateSum()
+        total = empty_sum(like) if isinstance(uplink.codec, Identity) else torch.zeros_like(like)
+        lazy_sum = UpdateSum()
         for reply, weight in zip(replies, weights, strict=True):
             decoded = self._decoded(name, reply)
             if decoded is not None:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core.missing_gradients import mark
 from quorate.core.node import Node
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import PartPasses
@@ -90,7 +91,7 @@ class StageWorker:
         pieces = _divided(batch, micro_batches)
         total, under_way, loss = free or GradientSum(stage.layout, parameters), dict[tuple[int, int], Any](), nan
         if free is not None:
-            free.flat.zero_()
+            mark(free.flat)
         stage.adopt(parameters)
         await self._send_weights(step)
         shared = {part: [name for _, name, _, early in self._ties if early == part] for part in range(last + 1)}

@@ -24,6 +24,7 @@ from quorate.runs.early_stopping import BestModel, TrainingEnded
 from quorate.runs.observers import observed
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
+from quorate.runs.special_parameters import note_unused_parameters
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -74,6 +75,7 @@ def program_of(
     if old_rules and isinstance(training, Training):
         training.old_rules = True
     exchange = exchange_of(recipe, size, training) if exchange is None else exchange
+    exchange = note_unused_parameters(training, recipe.tables["program"]["name"], exchange)
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
 from quorate.core.errors import QuorateError
+from quorate.core.missing_gradients import set_marks
 from quorate.training.gradient import Batch, Gradient, require_finite
 
 _CACHED = 1 << 22  # entries of parameters, gradients or inputs in one pass: what stays near the processor's caches
@@ -62,7 +63,8 @@ def stacked_gradients(gradient: Gradient, parameters: Tensor, indices: Tensor) -
         for name, shape, offset in layout.places
     }
     gradients, losses = vmap(grad_and_value(loss), in_dims=(0 if parameters.dim() == 2 else None, 0, 0))(views, x, y)
-    return losses, torch.cat([gradients[name].reshape(n, -1) for name, _, _ in layout.places], dim=1)
+    rows = torch.cat([gradients[name].reshape(n, -1) for name, _, _ in layout.places], dim=1)
+    return losses, set_marks(layout, rows)
 
 
 def _split(losses: Tensor, rows: Tensor) -> Iterator[tuple[float, Tensor] | Exception]:

@@ -20,12 +20,13 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from quorate.core.errors import NOT_FINITE, QuorateError
 from quorate.core.global_generators import Drawn, seeded
 from quorate.core.layout import Layout, copy_to_buffer
+from quorate.core.missing_gradients import set_marks
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
-from quorate.training.backward import differentiate
+from quorate.training.backward import Backward
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.model_size import SMALLER, limit_parameters
 
@@ -158,6 +159,7 @@ class Gradient:
         named, buffers = dict(objective.named_parameters()), dict(objective.named_buffers())
         self._parameters = [named[name] for name, _, _ in layout.places if name in named]
         self._buffers = {name: buffers[name] for name, _, _ in layout.places if name in buffers}
+        self._backward_pass = Backward(layout, {name: named[name] for name, _, _ in layout.places if name in named})
         self._adopted: Tensor | None = None
         self._probed = False
         self.stochastic = False
@@ -188,12 +190,12 @@ class Gradient:
         """
         self.probe(parameters, batch)
         with self.seeded(batch.seed) if self.stochastic else nullcontext():
-            loss, pieces = self._in_pieces(parameters, batch)
+            loss, pieces, unused = self._pieces_and_unused(parameters, batch)
         views, trained = parameters.split([each.numel() for each in pieces]), len(self._parameters)
         for place, (view, piece) in enumerate(zip(views, pieces, strict=True)):
             if place >= trained:
                 view -= piece
-            else:
+            elif self.layout.places[place][0] not in unused:
                 view.add_(piece.add(view, alpha=decay) if decay else piece, alpha=-lr)
         return loss
 
@@ -247,11 +249,17 @@ class Gradient:
             return "layers are unfrozen at a later step"
         if self.objective.no_peek is not None:
             return "distance correlation compares the samples of a batch"
-        return "the model draws random numbers" if self.stochastic else None
+        return "the model draws random numbers" if self.stochastic else self._backward_pass.sequential
 
     def _compute(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
+        loss, pieces, unused = self._pieces_and_unused(parameters, batch)
+        return loss, set_marks(self.layout, torch.cat(pieces), unused)
+
+    def _pieces_and_unused(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor], frozenset[str]]:
+        """Return what `_in_pieces` does, and the names of the parameters without a gradient."""
+        self._backward_pass.begin_batch()
         loss, pieces = self._in_pieces(parameters, batch)
-        return loss, torch.cat(pieces)
+        return loss, pieces, self._backward_pass.end_batch(parameters)
 
     def _in_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return the loss, and the gradient as one flat tensor for each place of the layout."""
@@ -334,7 +342,7 @@ class Gradient:
         if scale != 1:
             loss = loss * scale
         try:
-            gradients = differentiate(loss, self._parameters)
+            gradients = self._backward_pass(loss)
         except Exception as error:
             raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
         flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]

@@ -1,14 +1,38 @@
-"""Initial parameters and buffers of a model from a file or from another run."""
+"""Initial parameters and buffers of a model from a file, from another run, or by the first pass of lazy modules."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.core.prng import Rand
+from quorate.tasks import Data
+from quorate.training.gradient import TaskError, apply, describe_exception
+
+
+def initialize_lazy_modules(model: nn.Module, data: Data, rand: Rand) -> None:
+    """Let modules such as `nn.LazyLinear` create their parameters, by a forward pass in evaluation mode.
+
+    Raises:
+        TaskError: if the pass fails, or does not reach such a module.
+    """
+    modes = [(module, module.training) for module in model.modules()]
+    hint = "give the layer its sizes, e.g. `nn.Linear` in place of `nn.LazyLinear`"
+    try:
+        with torch.no_grad():
+            apply(model.eval(), data.take(torch.arange(min(len(data), 2)), rand, ("trial",))[0])
+    except Exception as error:
+        raise TaskError(f"the model's lazy modules can't be initialized: {describe_exception(error)}", hint) from error
+    for module, mode in modes:
+        module.training = mode
+    if left := [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]:
+        raise TaskError(f"`{left[0]}` is of a lazy module that the first samples don't reach", hint)
 
 
 def load_weights(model: nn.Module, path: Path, *, part: bool = False) -> None:

@@ -18,6 +18,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import seeded
 from quorate.core.layout import Layout
+from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
 from quorate.training.activations import Activations, differentiable, of_each
@@ -35,7 +36,7 @@ class GradientSum:
     """
 
     def __init__(self, layout: Layout, like: Tensor) -> None:
-        self.flat = torch.zeros_like(like)
+        self.flat = empty_sum(like)
         self.views = layout.parameters.views(self.flat[: layout.parameters.numel])
         self.parameters = list[nn.Parameter]()
         """Whose gradients these are, once a backward pass has begun."""
@@ -323,7 +324,7 @@ class ModelStage:
         """Return the gradient of an alias since the last call, as a tensor of its own."""
         parameter = self.parameter(alias)
         found, parameter.grad = parameter.grad, None
-        return torch.zeros_like(parameter) if found is None else found
+        return empty_sum(parameter) if found is None else found
 
     def _collect(self, total: GradientSum) -> None:
         """Let backward passes add to a sum."""

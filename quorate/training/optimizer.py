@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from quorate.core import registry
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.layout import Layout
-from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.core.missing_gradients import find_missing
+from quorate.core.trees import Tree, branch, leaves, map_tree
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -25,6 +26,7 @@ _ELEMENTWISE = frozenset(
 _ADAPTIVE = frozenset(["adam", "adamw", "nadam", "radam", "rmsprop", "adagrad", "adamax"])
 _PIECE = 1 << 20
 """Entries that are updated at once, of which an optimizer makes temporary copies; they fit into a processor's cache."""
+_NEW = "new"
 _UNSUPPORTED = {"lbfgs": "needs the loss more than once per step", "sparseadam": "needs sparse gradients"}
 
 
@@ -185,12 +187,18 @@ class Update:
             self._by_frozen[layout.frozen] = replace(self, layout=layout)
         return self._by_frozen[layout.frozen]
 
+    def scheduled(self, state: Tree, step: int) -> Tree:
+        """Return a state with which the optimizer's own scheduler, if it has one, is at a step, counted from 0."""
+        return state
+
     @cached_property
     def _by_frozen(self) -> dict[frozenset[str] | None, Self]:
         return {}
 
     def __call__(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float = 1.0) -> tuple[Tensor, Tree]:
         """Step once; parameters and state are updated in place, the gradient is not written to.
+
+        A parameter without a gradient keeps its value and its state; see `quorate.core.missing_gradients`.
 
         Args:
             factor: of the learning rate.
@@ -213,20 +221,31 @@ class Update:
     def _of_parameters(self) -> Update:
         return replace(self, layout=self.layout.parameters)
 
-    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+    def skips_some(self, gradient: Tensor) -> bool:
+        """Return whether it matters to a step that a parameter has no gradient in (d,), or in a row of (n, d)."""
+        return bool(self._missing(gradient))
+
+    def _missing(self, gradient: Tensor) -> frozenset[str]:
+        """Return the names of the parameters without a gradient; none if a gradient of 0 has the same effect."""
         plain = self.optimizer.plain
+        return frozenset() if plain is not None and not plain[1] else find_missing(self.layout, gradient)
+
+    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+        plain, missing = self.optimizer.plain, self._missing(gradient)
         if plain is not None and not state and not self.layout.first_steps:
             lr, decay = plain
             decayed = gradient.add(parameters, alpha=decay) if decay else gradient
+            for name in missing:
+                decayed[..., self.layout.entries[name]] = 0
             return parameters.add_(decayed, alpha=-lr * factor), {}
         if self.elementwise:
-            if parameters.dim() == 1 and len(parameters) > _PIECE:
-                return parameters, self._step_in_pieces(parameters, gradient, state, factor)
+            if missing or not is_flat(state) or (parameters.dim() == 1 and len(parameters) > _PIECE):
+                return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
             return parameters, self._step({"": parameters}, {"": gradient}, {"": state}, factor)[""]
         gradient = gradient.clone() if self.optimizer.clip_norm is not None else gradient
         views, gradients = self.layout.views(parameters), self.layout.views(gradient)
-        names = {name: name.replace(".", "/") for name in views}
-        for name in self.layout.frozen or ():
+        names = {name: state_key(name) for name in views}
+        for name in missing.union(self.layout.frozen or ()):
             del views[name]
         if not views:
             return parameters, state
@@ -234,26 +253,45 @@ class Update:
         kept = {key: branch(state, key) for name, key in names.items() if name not in views and key in state}
         return parameters, {**{names[name]: tree for name, tree in after.items()}, **kept}
 
-    def _step_in_pieces(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> Tree:
-        """Step with some entries after the others, so that temporary tensors are small; the bits are the same."""
-        after: dict[str, Tensor | Tree] = dict(state)
-        for first in range(0, len(parameters), _PIECE):
-            place = slice(first, first + _PIECE)
-            before = {  # what is not there for each entry, such as the number of steps, changes once in each piece
-                name: value[place] if value.shape == parameters.shape else value.clone()
-                for name, value in leaves(state)
-            }
-            piece = self._step({"": parameters[place]}, {"": gradient[place]}, {"": before}, factor)[""]
-            for name, value in leaves(piece):
-                if value.shape != parameters[place].shape:
-                    after[name] = value
-                elif name not in state:
-                    whole = after.setdefault(name, value.new_empty(parameters.shape))
-                    assert isinstance(whole, Tensor)
-                    whole[place] = value
-                elif value.data_ptr() != before[name].data_ptr():
-                    leaf(state, name)[place] = value
-        return after
+    def _step_in_pieces(
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: Collection[str]
+    ) -> Tree:
+        """Step with some entries after the others, so that temporary tensors are small, and parameters can be skipped.
+
+        The state has tensors (d,), such as moments, and scalars, such as the number of steps. A parameter that has ever
+        been skipped has scalars of its own, in a branch; the branch holds `_NEW` until its first step.
+        """
+        tensors = {key: value for key, value in state.items() if isinstance(value, Tensor)}
+        vectors = {key: value for key, value in tensors.items() if value.shape == parameters.shape}
+        common = {key: value for key, value in tensors.items() if key not in vectors}
+
+        def step(entries: slice, scalars: Tree) -> dict[str, Tensor]:
+            after = dict[str, Tensor]()
+            for first in range(entries.start, entries.stop, _PIECE):
+                place, before = slice(first, min(first + _PIECE, entries.stop)), dict[str, Tensor]()
+                if _NEW not in scalars:
+                    before = {key: value[place] for key, value in vectors.items()}
+                    before |= {key: value.clone() for key, value in leaves(scalars)}
+                piece = self._step({"": parameters[place]}, {"": gradient[place]}, {"": before}, factor)[""]
+                for key, value in leaves(piece):
+                    if value.shape != parameters[place].shape:
+                        after[key] = value
+                    elif key not in before or value.data_ptr() != before[key].data_ptr():
+                        if key not in vectors:
+                            vectors[key] = value.new_zeros(parameters.shape)
+                        vectors[key][place] = value
+            return after
+
+        shared: Tree = common if tensors else {_NEW: torch.tensor(True)}
+        own, first, stepped = dict[str, Tree](), 0, dict[str, Tensor]()
+        for name, entries in self.layout.entries.items():
+            key = state_key(name)
+            if name in missing or state.get(key):
+                stepped |= step(slice(first, entries.start), shared)
+                scalars = branch(state, key) or map_tree(Tensor.clone, shared)
+                own[key], first = scalars if name in missing else step(entries, scalars), entries.stop
+        stepped |= step(slice(first, len(parameters)), shared)
+        return {**vectors, **stepped, **{key: scalars for key, scalars in own.items() if scalars}}
 
     def _step(
         self,
@@ -286,3 +324,13 @@ class Update:
         """Scale the gradients in place, if their common norm exceeds the limit."""
         if self.optimizer.clip_norm is not None:
             nn.utils.clip_grad_norm_(parameters, self.optimizer.clip_norm)
+
+
+def state_key(name: str) -> str:
+    """Return the key of a parameter's branch in an optimizer's state."""
+    return name.replace(".", "/")
+
+
+def is_flat(state: Tree) -> bool:
+    """Return whether no parameter has a branch of its own in an optimizer's state."""
+    return all(isinstance(each, Tensor) for each in state.values())

@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import inspect
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -22,11 +22,14 @@ from torch import Tensor, nn
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.registry import short
-from quorate.core.trees import Tree, branch, leaf
-from quorate.training.optimizer import Optimizer, Update
+from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.training.optimizer import Optimizer, Update, state_key
 
 _STEPS = "steps"
 """Where the state holds the number of steps, which the schedule depends on."""
+_GROUPS = "groups"
+"""Where the state holds what the optimizer itself writes to its `param_groups`, such as an adapted learning rate."""
+_NUMBERS: dict[type, torch.dtype] = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
 @dataclass(frozen=True)
@@ -61,14 +64,27 @@ class OwnOptimizer(Optimizer):
 
     @property
     def lr(self) -> float:
-        """The learning rate of the first group of a model without parameters of its own."""
+        """The learning rate of the first group; before any `update`, that for a model of one linear layer."""
+        if self._updates:
+            return self._updates[0].first_lr
         return float(self.made_for(nn.Linear(1, 1))[0].param_groups[0]["lr"])
 
     def update(self, layout: Layout) -> OwnUpdate:
         """Return the optimizer's step for the parameters of a module."""
         if layout.module is None:
             raise RecipeError(f"`{self.name}` needs the whole model, but gets a part of its parameters", "servers = 1")
-        return OwnUpdate(self, layout)
+        update = next((each for each in self._updates if each.layout is layout), None) or OwnUpdate(self, layout)
+        self._updates[:] = [update]
+        return update
+
+    @cached_property
+    def _updates(self) -> list[OwnUpdate]:
+        """The last update, if any: clients ask for it in each round, and it knows the schedule so far."""
+        return []
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the update, whose scheduler may hold a lambda."""
+        return {key: value for key, value in vars(self).items() if key != "_updates"}
 
     def made_for(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """Return the optimizer and its scheduler, or None, for a model.
@@ -88,7 +104,25 @@ class OwnOptimizer(Optimizer):
                 f"`{self.name}` must return an optimizer of torch, or (optimizer, scheduler); got"
                 f" {type(optimizer).__name__}"
             )
+        if scheduler is not None:
+            self._check_scheduler(scheduler)
         return optimizer, scheduler
+
+    def _check_scheduler(self, scheduler: Any) -> None:
+        """Refuse a scheduler that `scheduler.step()` does not advance."""
+        if not callable(getattr(scheduler, "step", None)):
+            raise RecipeError(
+                f"`{self.name}` must return (optimizer, scheduler); got a {type(scheduler).__name__} as the scheduler",
+                "join several schedulers by torch.optim.lr_scheduler.SequentialLR or ChainedScheduler",
+            )
+        try:
+            inspect.signature(scheduler.step).bind()
+        except TypeError as error:
+            raise RecipeError(
+                f"the scheduler of `{self.name}` depends on a measure, and not on the step only:"
+                f" `{type(scheduler).__name__}.step` needs an argument",
+                "e.g. torch.optim.lr_scheduler.CosineAnnealingLR",
+            ) from error
 
 
 @dataclass(frozen=True)
@@ -100,7 +134,7 @@ class OwnUpdate(Update):
     @cached_property
     def _made(self) -> tuple[dict[str, nn.Parameter], torch.optim.Optimizer, Any]:
         assert self.layout.module is not None
-        module = copy.deepcopy(self.layout.module)
+        module = _copy_module(self.layout.module)
         for name, parameter in module.named_parameters():
             if name in dict(self.layout.first_steps):  # the function may leave out frozen parameters
                 parameter.requires_grad_(True)
@@ -126,33 +160,57 @@ class OwnUpdate(Update):
         _, optimizer, scheduler = self._made
         number = steps // self.optimizer.scheduler_interval if scheduler is not None else 0
         while len(self._schedule) <= number:
-            for group, settings in zip(optimizer.param_groups, self._schedule[-1], strict=True):
-                group.update(settings)
+            _set_groups(optimizer, self._schedule[-1])
             try:
                 with warnings.catch_warnings():
                     warnings.simplefilter("ignore")  # of torch, that the optimizer has not stepped
                     scheduler.step()
-            except TypeError as error:
+            except Exception as error:
                 raise RecipeError(
-                    f"the scheduler of `{self.optimizer.name}` depends on a measure, and not on the step only",
-                    "e.g. torch.optim.lr_scheduler.CosineAnnealingLR",
+                    f"the scheduler of `{self.optimizer.name}` failed in step {len(self._schedule)}: {short(error)}",
+                    "give it all steps of the run; in a federation, rounds times the largest client's steps a round",
                 ) from error
             self._schedule.append(_settings(optimizer))
         return self._schedule[number]
 
+    @property
+    def first_lr(self) -> float:
+        """The learning rate of the first group in the first step."""
+        return float(self._groups(0)[0]["lr"])
+
+    def scheduled(self, state: Tree, step: int) -> Tree:
+        """Return a state with which the scheduler is at a step, counted from 0."""
+        return state if _steps_of(state) == step else {**state, _STEPS: torch.tensor(step)}
+
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
         named, optimizer, _ = self._made
-        steps = int(leaf(state, _STEPS)) if _STEPS in state else 0
-        for group, settings in zip(optimizer.param_groups, self._groups(steps), strict=True):
-            group.update(settings | {"lr": settings["lr"] * factor} if factor != 1 else settings)
-        gradients = self.layout.views(gradient.clone() if self.optimizer.clip_norm is not None else gradient)
+        steps, learnt = _steps_of(state), branch(state, _GROUPS)
+        groups = [
+            each | ({"lr": each["lr"] * factor} if factor != 1 else {}) | _from_tensors(branch(learnt, str(number)))
+            for number, each in enumerate(self._groups(steps))
+        ]
+        _set_groups(optimizer, groups)
+        skipped = self._missing(gradient).union(self.layout.frozen or ())
+        may_write = self.optimizer.clip_norm is not None or not type(optimizer).__module__.startswith("torch.optim.")
+        gradients = self.layout.views(gradient.clone() if may_write else gradient)
         for name, parameter in named.items():
-            parameter.grad = None if name in (self.layout.frozen or ()) else gradients[name]
+            parameter.grad = gradients[name] if parameter.requires_grad and name not in skipped else None
         if self._last.get("parameters") is not parameters or self._last.get("state") is not state:
             self._load(parameters, state)
         self._clip(named.values())
-        optimizer.step()
-        after = self._saved(steps + 1)
+        places = [parameter.data_ptr() for parameter in named.values()]
+        try:
+            optimizer.step()
+        except Exception as error:
+            raise RecipeError(
+                f"a step of optimizer `{self.optimizer.name}` failed: {short(error)}",
+                "an optimizer that takes dense gradients and needs no closure, e.g. torch.optim.Adam",
+            ) from error
+        for (name, parameter), place in zip(named.items(), places, strict=True):
+            if parameter.data_ptr() != place:  # by `parameter.data = ...`
+                parameter.data = self.layout.views(parameters)[name].copy_(parameter.data)
+            parameter.grad = None
+        after = self._saved(steps + 1, groups, learnt)
         self._last.update(parameters=parameters, state=after)
         return parameters, after
 
@@ -161,26 +219,87 @@ class OwnUpdate(Update):
         """The parameters and the state of the last step, which the optimizer still refers to."""
         return {}
 
+    @cached_property
+    def _first_state(self) -> dict[nn.Parameter, dict[str, Any]]:
+        """The state that the optimizer's constructor has made, as Adagrad's does."""
+        return {parameter: dict(held) for parameter, held in self._made[1].state.items() if held}
+
     def _load(self, parameters: Tensor, state: Tree) -> None:
         named, optimizer, _ = self._made
-        views = self.layout.views(parameters)
+        views, first = self.layout.views(parameters), self._first_state
         optimizer.state.clear()
         for name, parameter in named.items():
             parameter.data = views[name]
-            if held := branch(state, name.replace(".", "/")):
-                optimizer.state[parameter] = dict(held)
+            if held := _from_tensors(branch(state, state_key(name))) or copy.deepcopy(first.get(parameter)):
+                optimizer.state[parameter] = held
 
-    def _saved(self, steps: int) -> dict[str, Tensor | Tree]:
+    def _saved(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:
+        """Return the state after a step.
+
+        Args:
+            before: the groups' settings before the step.
+            learnt: those that the optimizer has changed in earlier steps.
+        """
         named, optimizer, _ = self._made
         after: dict[str, Tensor | Tree] = {_STEPS: torch.tensor(steps)}
         for name, parameter in named.items():
-            new = {key: value for key, value in optimizer.state[parameter].items() if value is not None}
-            if odd := next((key for key, value in new.items() if not isinstance(value, Tensor)), None):
-                raise RecipeError(f"optimizer `{self.optimizer.name}` has state `{odd}` that is not a tensor")
-            if new:
-                after[name.replace(".", "/")] = new
-        return after
+            if new := self._to_tensors(optimizer.state[parameter]):
+                after[state_key(name)] = new
+        groups = dict[str, Tree]()
+        for number, (old, now) in enumerate(zip(before, _settings(optimizer), strict=True)):
+            known = _from_tensors(branch(learnt, str(number)))
+            if changed := {key: value for key, value in now.items() if key in known or _differs(value, old.get(key))}:
+                groups[str(number)] = self._to_tensors(changed)
+        return after | {_GROUPS: groups} if groups else after
+
+    def _to_tensors(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Return an optimizer's state as tensors; the key of a number gets its type, as in "step:int"."""
+        found = dict[str, Tensor]()
+        for key, value in state.items():
+            if isinstance(value, Tensor):
+                found[key] = value
+            elif kind := next((kind for kind in _NUMBERS if isinstance(value, kind)), None):
+                found[f"{key}:{kind.__name__}"] = torch.tensor(value, dtype=_NUMBERS[kind])
+            elif value is not None:
+                raise RecipeError(
+                    f"optimizer `{self.optimizer.name}` has state `{key}` that is not a tensor or a number",
+                    "an optimizer of torch.optim",
+                )
+        return found
+
+
+def _from_tensors(state: Tree) -> dict[str, Any]:
+    """Invert `OwnUpdate._to_tensors`."""
+    return {key.partition(":")[0]: value.item() if ":" in key else value for key, value in leaves(state)}
+
+
+def _steps_of(state: Tree) -> int:
+    return int(leaf(state, _STEPS)) if _STEPS in state else 0
+
+
+def _differs(new: Any, old: Any) -> bool:
+    if isinstance(new, Tensor) or isinstance(old, Tensor):
+        return not (isinstance(new, Tensor) and isinstance(old, Tensor) and torch.equal(new, old))
+    return new is not old and bool(new != old)
 
 
 def _settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+    return [_copied(group) for group in optimizer.param_groups]
+
+
+def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]) -> None:
+    for group, each in zip(optimizer.param_groups, settings, strict=True):
+        parameters = group["params"]
+        group.clear()
+        group.update(_copied(each), params=parameters)
+
+
+def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a group; schedulers change a learning rate that is a tensor in place."""
+    return {key: each.clone() if isinstance(each, Tensor) else each for key, each in group.items() if key != "params"}
+
+
+def _copy_module(module: nn.Module) -> nn.Module:
+    """Copy a module, also one that holds results of a forward pass, as with `torch.nn.utils.weight_norm`."""
+    held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, Tensor)]
+    return copy.deepcopy(module, {id(each): each.detach() for each in held if not each.is_leaf})

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from quorate.core.device_time import finish
 from quorate.core.errors import QuorateError
@@ -94,6 +95,10 @@ class Training:
         """Build the model, with its initial parameters and buffers."""
         with seeded(self.rand.fold("model").seed, device):
             model = made(self.task.model)
+            if any(is_lazy(each) for each in (*model.parameters(), *model.buffers())):
+                from quorate.training.initial_weights import initialize_lazy_modules
+
+                initialize_lazy_modules(model, self.task.train, self.rand.fold("lazy"))
         if self.task.weights is not None:
             from quorate.training.initial_weights import load_weights
 

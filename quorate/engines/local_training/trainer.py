@@ -121,9 +121,7 @@ class CohortTrainer:
                 loss = BatchedLoss(objective.loss, gradient.data.y)
                 self._model = CompiledModel(model, objective.l2, layout.numel, gradient.data, loss)
             self._is_compiled = True
-        if gradient.stochastic:
-            return "the model draws random numbers"
-        return None if self._model is not None else "the model is no plain MLP"
+        return gradient.sequential or (None if self._model is not None else "the model is no plain MLP")
 
     def _train_in_chunks(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
         model = self._model

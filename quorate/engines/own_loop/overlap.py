@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from quorate.core import missing_gradients
 from quorate.core.device_time import Mark, mark, seconds_between
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
@@ -184,6 +185,7 @@ class Overlap:
             at = StepContext(self.step, self.node.rank, self.node.size, self.rand.fold("bucket", self._started))
             weighted = bucket.exchange.uses_all_reduce
             self._started += 1
+            missing_gradients.set_marks(bucket.layout, bucket.flat, bucket.unused)
             bucket.pending = StartedCoroutine(
                 bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
             )
@@ -197,7 +199,7 @@ class Overlap:
             for position in bucket.missing:
                 view, gradient = bucket.views[position], bucket.parameters[position].grad
                 if gradient is None:
-                    view.zero_()
+                    bucket.unused += [bucket.layout.places[position][0]] if view.numel() else []
                 else:
                     torch.mul(gradient, bucket.scale, out=view)
                 bucket.parameters[position].grad = view
@@ -210,6 +212,7 @@ class Overlap:
                 bucket.flat.copy_(combined)
             bucket.state, bucket.pending = state, None
             bucket.missing = set(range(len(bucket.parameters)))
+            bucket.drop_missing_gradients()
         self._statistics.finish()
         end = mark(device)
         ready = tuple(seconds_between(self._began, bucket.ready) for bucket in self.buckets)
@@ -289,6 +292,8 @@ class Bucket:
         self.state: State = self.exchange.init(self.flat)
         self.missing = set(range(len(named)))
         """Positions of the parameters whose gradients are not computed yet."""
+        self.unused = list[str]()
+        """Names of the parameters that the backward pass has given no gradient."""
         self.pending: StartedCoroutine[tuple[Tensor, State]] | None = None
         self.ready: Mark = 0.0
 
@@ -296,6 +301,14 @@ class Bucket:
     def scale(self) -> float:
         """The factor by which gradients are multiplied when they are copied into the bucket."""
         return self._weight if self.exchange.uses_all_reduce else 1.0
+
+    def drop_missing_gradients(self) -> None:
+        """Set `.grad` to None where no worker has a gradient."""
+        missing = missing_gradients.find_marked(self.layout, self.flat) if self.unused else ()
+        for (name, _, _), parameter in zip(self.layout.places, self.parameters, strict=True):
+            if name in missing:
+                parameter.grad = None
+        self.unused.clear()
 
     def use(self, exchange: Exchange) -> None:
         """Replace the exchange; state that the new codec has under the same name, such as the residual, is kept."""

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
+from quorate.core.missing_gradients import find_marked, set_marks
 from quorate.core.node import Node
 from quorate.core.prng import Rand
 from quorate.engines.own_loop.overlap import broadcast_model, bucket_layout
@@ -335,13 +336,19 @@ class DistributedLoop:
         ]
         before = list(self._training.layout.views(self._flat).values())[len(flat) :]
         flat += [(old - new).reshape(-1) for old, new in zip(before, self._statistics, strict=True)]
-        self._request.result = (float("nan"), torch.cat(flat))  # type: ignore[assignment]
+        layout = self._training.layout
+        names = [name for name, _, _ in layout.places]
+        unused = [
+            name for name, gradient in zip(names, own, strict=False) if gradient is None and name in layout.entries
+        ]
+        self._request.result = (float("nan"), set_marks(layout, torch.cat(flat), unused))  # type: ignore[assignment]
         self._is_scaled = is_scaled
         self._request = self._advance()
         self._is_scaled = False
         views = list(self._training.layout.views(self._request.args[1]).values()) if self._updates else []
+        missing = find_marked(layout, self._request.args[1]) if self._updates else ()
         for number, (parameter, gradient) in enumerate(zip(self._parameters, own, strict=True)):
-            if not parameter.requires_grad:
+            if not parameter.requires_grad or names[number] in missing:
                 parameter.grad = None
             elif gradient is None or gradient.is_sparse:
                 parameter.grad = views[number].clone() if views else None

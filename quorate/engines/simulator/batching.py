@@ -16,7 +16,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.trees import Tree, leaves, map_tree
 from quorate.training.gradient import Batch, Gradient
-from quorate.training.optimizer import Update
+from quorate.training.optimizer import Update, is_flat
 
 _CACHED = 1 << 22  # entries of parameters in one pass: what stays near the processor's caches
 _MOST_PARAMETERS = 60_000  # above, one pass for many replicas was slower than one by one, on two cores
@@ -147,7 +147,7 @@ def _update(update: Update, requests: list[Any], factor: float = 1.0) -> list[An
     for positions in distinct.values():
         state = requests[positions[0]][2]
         scalars = tuple((name, tensor.item() if tensor.dim() == 0 else None) for name, tensor in leaves(state))
-        own_stack = None if update.elementwise else positions[0]
+        own_stack = None if update.elementwise and is_flat(state) else positions[0]
         stacks.setdefault((scalars, own_stack), []).append(positions)
     for groups in stacks.values():
         at_once = max(1, _CACHED // max(1, requests[0][0].numel()))
@@ -166,6 +166,8 @@ def _step(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: f
         return [update(parameters.clone(), gradient, map_tree(Tensor.clone, state), factor)]
     stacked = torch.stack([parameters for parameters, _, _ in requests])
     gradients = torch.stack([gradient for _, gradient, _ in requests])
+    if update.skips_some(gradients):
+        return [result for request in requests for result in _step(update, [request], factor)]
     states = {
         name: tensor.clone()
         if tensor.dim() == 0

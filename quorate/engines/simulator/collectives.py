@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.group_node import named
 from quorate.core.messages import Ragged, described, size_in_bytes
+from quorate.core.missing_gradients import empty_sum
 from quorate.core.node import GatheredMessages
 from quorate.engines.simulator.event_loop import EventLoop, Future
 from quorate.engines.simulator.network import Network
@@ -232,7 +232,7 @@ def ring_sum(tensors: Sequence[Tensor], scales: Sequence[float] | None = None) -
 
 def _sum_in_rank_order(tensors: Sequence[Tensor], scales: Sequence[float]) -> Tensor:
     """Add in the order of ranks; tensors that are rows of one matrix at once: one pass over memory instead of two."""
-    total = torch.zeros_like(tensors[0])
+    total = empty_sum(tensors[0])
     first, size = 0, len(tensors)
     while first < size:
         count, tensor = _rows_from(tensors, first), tensors[first]

@@ -99,8 +99,9 @@ class Evidence:
 
     @cached_property
     def guess(self) -> float | None:
-        """The measure of a constant guess."""
-        return None if self.tested is None else self.tested.guess.get(self.measure)
+        """The measure of a constant guess; None if a loss is negative, since that of a perfect model is not known."""
+        found = None if self.tested is None else self.tested.guess.get(self.measure)
+        return None if found is None or min(found, self.measures.get(self.measure, 0.0)) < 0 else found
 
     @cached_property
     def initial(self) -> float | None:

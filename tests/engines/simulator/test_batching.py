@@ -129,7 +129,7 @@ class Branching(nn.Module):
         self.one, self.other = nn.Linear(6, 3), nn.Linear(6, 3)
 
     def forward(self, x):
-        return self.one(x) if x.sum().item() > 0 else self.other(x)
+        return self.one(x) + self.other(x) if x.sum().item() > 0 else self.one(x) - self.other(x)
 
 
 class Large(nn.Module):

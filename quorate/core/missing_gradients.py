@@ -1,0 +1,73 @@
+"""How a flat gradient (d,) says that a parameter has no gradient, as `parameter.grad is None` does in PyTorch.
+
+All entries of such a parameter are -0.0. A sum of floating-point numbers is -0.0 only if all its terms are, and factors
+that are not negative keep the sign. So a weighted mean has the mark exactly if no worker has a gradient, as with DDP's
+`find_unused_parameters`. It costs no bytes, and code that does not know it reads 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+
+from quorate.core.layout import Layout
+
+
+def mark(gradient: Tensor) -> Tensor:
+    """Mark all entries of a tensor as missing, in place, and return it."""
+    (torch.view_as_real(gradient) if gradient.is_complex() else gradient).fill_(-0.0)
+    return gradient
+
+
+def empty_sum(like: Tensor) -> Tensor:
+    """Return zeros to add gradients to, whose sum keeps the marks that all of them have."""
+    return mark(torch.empty_like(like))
+
+
+def find_marked(layout: Layout, gradient: Tensor) -> frozenset[str]:
+    """Return the names of the parameters that are marked in a gradient (d,), or in any row of gradients (n, d)."""
+    return _find_zeros(layout, gradient, ())
+
+
+def find_missing(layout: Layout, gradient: Tensor) -> frozenset[str]:
+    """Return the names of the parameters that an optimizer skips: marked ones, and zeros of `layout.often_unused`."""
+    return _find_zeros(layout, gradient, layout.often_unused)
+
+
+def _find_zeros(layout: Layout, gradient: Tensor, of_any_sign: Collection[str]) -> frozenset[str]:
+    """Return the parameters whose entries are all -0.0; usually, only the first entry of each is read."""
+    if not layout.entries or gradient.is_meta:
+        return frozenset()
+    first = gradient.index_select(-1, layout.first_entries(gradient.device))
+    if 0 not in first.view(-1).tolist():
+        return frozenset()
+    negative = ((first == 0) & first.real.signbit()).view(-1, len(layout.entries)).any(0).tolist()
+    found = set[str]()
+    for (name, place), is_negative in zip(layout.entries.items(), negative, strict=True):
+        if is_negative or name in of_any_sign:
+            values = gradient[..., place]
+            zeros = values == 0 if name in of_any_sign else (values == 0) & values.real.signbit()
+            if zeros.all(-1).any():
+                found.add(name)
+    return frozenset(found)
+
+
+def set_marks(layout: Layout, gradient: Tensor, missing: Collection[str] = ()) -> Tensor:
+    """Mark these parameters and no others in gradients (..., d), in place, and return them.
+
+    A gradient that happens to be -0.0 in all entries of a parameter becomes 0.0.
+    """
+    for name in find_marked(layout, gradient).difference(missing):
+        gradient[..., layout.entries[name]] += 0.0
+    for name in missing:
+        mark(gradient[..., layout.entries[name]])
+    return gradient
+
+
+def without_marks(layout: Layout | None, decoded: Tensor) -> Tensor:
+    """Return a tensor (d,) without the marks that a codec has made by rounding small negative numbers to -0.0."""
+    if layout is None or len(decoded) != layout.numel or not find_marked(layout, decoded):
+        return decoded
+    return set_marks(layout, decoded.clone())
