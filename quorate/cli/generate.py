@@ -49,6 +49,8 @@ def generate(
     if server is not None and client is not None:
         raise RecipeError("a server has one model, and no clients' own ones", "leave out --client")
     model = None if server is not None else language_model.load(run, client)
+    for note in () if model is None else model.generation_notes:
+        err_console.print(note, markup=False)
     sampling = Sampling(max_tokens, temperature, top_p, seed, [each for each in stop or () if each])
     texts, count, began = list[dict[str, object]](), 0, time.perf_counter()
     for prompt in prompts or [sys.stdin.read()]:

@@ -20,7 +20,7 @@ from quorate.network.frames import Count, Digest, MalformedMessage, MessageHeade
 SERVICE, METHOD = "quorate.Generation", "Work"
 ALIVE_EVERY = 0.2
 """Seconds after which each side says that it is still there."""
-MOST_ROWS = 4096
+MOST_ROWS = 8193  # of a text in one step; a model with LongRoPE takes its original context and one more at once
 """Tokens in a message."""
 _MOST_BYTES = 1 << 30  # of a message
 _Number = Annotated[int, Field(ge=0, lt=1 << 31)]

@@ -46,6 +46,8 @@ def running(asked: Asked) -> Iterator[Running]:
 
 @contextmanager
 def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterator[Completions]:
+    for note in whole.generation_notes:
+        asked.log(note)
     batches = Batches(whole, computer, asked.settings.samples)
     try:
         yield Completions(whole, asked.run.resolve().name, asked.settings.queue, batches)
@@ -73,6 +75,7 @@ def _leader(asked: Asked) -> Iterator[Running]:
     placement = plan.read(asked.run)
     name, held = placement.tiers[0].name, held_by(placement)
     part = model.load_part(asked.run, Held(frozenset(held[name]), ends=True))
+    model.require_divisible(asked.run, part)
     if part.blocks != len(placement.units):
         raise DataError(f"`{asked.run / plan.FILE}` has other units than the model", "make it again: quorate place")
     chain, digest = Chain(part, name, stages_of(placement), asked.timeout, asked.log), model.digest(asked.run)

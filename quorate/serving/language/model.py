@@ -8,7 +8,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from quorate.core.errors import DataError, RunError
+from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.core.files import typed
 from quorate.runs import final_model, run_folder
 from quorate.tasks.language.model import LanguageModel
@@ -61,6 +61,15 @@ def load_part(run: Path, held: Held) -> LanguageModel:
         raise DataError(f"`{path}` does not fit the task's model", "was the task changed since the run?")
     model.load_state_dict(found, strict=False)
     return model.eval()
+
+
+def require_divisible(run: Path, part: LanguageModel) -> None:
+    """Raise a RecipeError unless the blocks of a run's model can be computed on several machines."""
+    if not part.blocks:
+        raise RecipeError(
+            f"the model of `{run}` can't be divided: block by block, it does not give the logits of `transformers`",
+            f"quorate serve {typed(run)}, on one machine",
+        )
 
 
 def digest(run: Path) -> str:

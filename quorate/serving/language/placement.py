@@ -73,8 +73,7 @@ def costs_of(run: Path, timed: bool) -> Costs:
         QuorateError: if it can't be divided.
     """
     part = model.load_part(run, Held(frozenset([0]), ends=True))
-    if not part.blocks:
-        raise RecipeError(f"the blocks of the model of `{run}` are not known, so it can't be divided")
+    model.require_divisible(run, part)
     block = _parameters(model.load_part(run, Held(frozenset([0]), ends=False)))
     block -= _parameters(model.load_part(run, Held(frozenset(), ends=False)))
     ends = _parameters(part) - block

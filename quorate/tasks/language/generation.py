@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.prng import Rand
+from quorate.tasks.language.generation_config import make_processor
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Cache, Part, Rows
 from quorate.tasks.language.tokens import Tokens
@@ -95,19 +96,26 @@ class Continuation:
     """
 
     def __init__(self, model: LanguageModel, text: int, prompt: Sequence[int], sampling: Sampling) -> None:
-        self.text, self._sampling, self._context, self._end = text, sampling, model.context, model.tokens.end
+        self.text, self._sampling, self._model = text, sampling, model
         self._generator = Rand(sampling.seed).fold("generation").generator()
-        self._written, self._count, self.over = list(prompt) or [self._end], 0, False
-        self._begin()
+        self._written, self._count, self.over = list(prompt) or [model.tokens.end], 0, False
+        config = model.generation_config
+        self._process = None if config is None else make_processor(config, len(self._written), sampling.max_tokens)
+        self._begin(len(self._written) if model.keeps_prompt and len(self._written) <= model.context else None)
 
-    def _begin(self) -> None:
-        """Have the model see the text from the start, or as much as it can."""
-        room = min(self._sampling.max_tokens - self._count, self._context // 2)
-        self._start, self._rest = 0, self._written[-max(1, self._context - room) :]
-        self._go_on()
+    def _begin(self, seen: int | None = None) -> None:
+        """Have the model see the last tokens of the text anew.
 
-    def _go_on(self) -> None:
-        self.new, self._rest = self._rest[:_AT_ONCE], self._rest[_AT_ONCE:]
+        Args:
+            seen: their number; None: as many as leave room for new ones.
+        """
+        context, switch = self._model.context, self._model.rope_switch
+        room = min(self._sampling.max_tokens - self._count, context // 2)
+        self._start, self._rest = 0, self._written[-(seen or max(1, context - room)) :]
+        self._go_on(max(_AT_ONCE, switch + 1) if switch is not None and len(self._rest) > switch else _AT_ONCE)
+
+    def _go_on(self, count: int) -> None:
+        self.new, self._rest = self._rest[:count], self._rest[count:]
 
     @property
     def rows(self) -> Rows:
@@ -118,15 +126,19 @@ class Continuation:
         """Return the next token, by the logits (tokens,) after the new ones; None in the middle of a long prompt."""
         self._start += len(self.new)
         if self._rest:
-            self._go_on()
+            self._go_on(_AT_ONCE)
             return None
+        if self._process is not None:
+            logits = self._process(self._written, logits)
         token = _chosen(logits, self._sampling, self._generator)
         self._written.append(token)
         self._count += 1
         self.new = [token]
-        self.over = token == self._end or self._count >= self._sampling.max_tokens
-        if self._start >= self._context:
+        self.over = token in self._model.tokens.ends or self._count >= self._sampling.max_tokens
+        if self._start >= self._model.context:
             self._begin()
+        elif self._start == self._model.rope_switch:  # the keys in the cache are of no use any more
+            self._begin(self._start + 1)
         return token
 
 
@@ -161,7 +173,7 @@ def text_after(
     decoder, held, count = _Decoder(model.tokens, prompt), "", 0
     for token in tokens_after(model, prompt, sampling) if tokens is None else tokens:
         count += 1
-        if token == model.tokens.end:
+        if token in model.tokens.ends:
             yield Written(held + decoder.rest(), count, "stop")
             return
         held += decoder.add(token)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -37,7 +38,16 @@ class LanguageModel(nn.Module, ABC):
     Args:
         tokens: how it cuts texts.
         context: number of tokens that it sees at once.
+
+    Attributes:
+        generation_config: that of `transformers`, if the model has one.
+        keeps_prompt: whether it sees a whole prompt as long as that fits; otherwise, room is left for the new tokens.
+        rope_switch: the length above which all positions of a text are encoded in another way; None: there is none.
     """
+
+    generation_config: Any = None
+    keeps_prompt = False
+    rope_switch: int | None = None
 
     def __init__(self, tokens: Tokens, context: int) -> None:
         super().__init__()
@@ -79,6 +89,11 @@ class LanguageModel(nn.Module, ABC):
         """A sentence that says that the plain path is taken, and why; None if documents are packed."""
         reason = self._find_plain_reason()
         return reason and f"each document is computed by itself (the plain path), which is slower: {reason}"
+
+    @property
+    def generation_notes(self) -> list[str]:
+        """Sentences on what differs from `generate` of `transformers`."""
+        return []
 
     def _find_plain_reason(self) -> str | None:
         return self._plain_reason

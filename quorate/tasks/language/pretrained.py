@@ -6,11 +6,12 @@ Li, Li and Ding, "Improving LoRA in privacy-preserving federated learning", ICLR
 
 from __future__ import annotations
 
-import inspect
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal
 
 import torch
@@ -19,14 +20,26 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import extras
-from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.registry import short
+from quorate.tasks.language.generation_config import describe_unused
+from quorate.tasks.language.generation_paths import (
+    GenerationPath,
+    choose_generation_path,
+    compute_each,
+    is_divisible,
+    make_blocks,
+    make_stand_in,
+)
+from quorate.tasks.language.measurement import call_plain, measure
 from quorate.tasks.language.model import LanguageModel, document_spans
-from quorate.tasks.language.pretrained_blocks import PretrainedBlocks, load
-from quorate.tasks.language.rows import Cache, Held, Part
+from quorate.tasks.language.pretrained_blocks import Checkpoint, PretrainedBlocks, find_rope_switch, load, load_whole
+from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
-from quorate.tasks.language.training_paths import TrainingPath, call_packed, call_plain, choose_path, measure
+from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.pretrained import loading, tokenizer
+
+_NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
 
 
 class Lora(BaseModel):
@@ -64,15 +77,20 @@ class PretrainedModel(LanguageModel):
 
     def __init__(self, name: str, length: int, lora: Lora | None, held: Held | None = None) -> None:
         with loading(name) as transformers:
-            model = load(transformers, name, held)
+            model, checkpoint = (
+                load_whole(transformers, name) if held is None else (load(transformers, name, held), None)
+            )
         config = model.config.get_text_config()
-        context = getattr(config, "max_position_embeddings", None) or 1 << 30
+        context = _find_context(model)
         if length > context:
             raise RecipeError(
                 f"`{name}` sees {context} tokens at once, but `length` is {length}", f"length = {context}"
             )
-        super().__init__(Pretrained(tokenizer(name), model.generation_config, config), context)
-        self._is_whole = held is None
+        own, generation_config = tokenizer(name), getattr(model, "generation_config", None)
+        longest = own.model_max_length
+        super().__init__(Pretrained(own, generation_config, config), context)
+        self._tokenizer, self._longest = own, longest
+        self._held, self._checkpoint, self._has_adapters = held, checkpoint, lora is not None
         self.model: Any = model
         if lora is not None:
             try:
@@ -81,15 +99,17 @@ class PretrainedModel(LanguageModel):
                 if held is None:
                     raise
                 model.requires_grad_(False)  # all layers with adapters are on other machines
-        taken = inspect.signature(model.forward).parameters
-        self._cache = "cache" if "cache" in taken else "past_key_values"  # its name before transformers 5.27
-        self._last_only = {"logits_to_keep": 1} if "logits_to_keep" in taken else {}
+        self.generation_config, self.keeps_prompt = generation_config, True
+        self.rope_switch = find_rope_switch(config)
         self._name, self._length = name, length
 
     @cached_property
     def _path(self) -> TrainingPath:
         """How the model is called on packed documents, measured when it is first needed."""
-        return measure(self.model, partial(choose_path, self.model, self._name, self._length))
+        path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
+        if self._checkpoint is not None:
+            _check_weights(self._name, self._checkpoint, self._has_adapters)
+        return path
 
     def _find_plain_reason(self) -> str | None:
         return self._plain_reason or self._path.reason
@@ -113,44 +133,109 @@ class PretrainedModel(LanguageModel):
         return surprise + auxiliary
 
     @cached_property
-    @torch.no_grad()
-    def _divided(self) -> PretrainedBlocks | None:
-        """Its blocks; None if they can't be computed one by one."""
-        try:
-            blocks, some = PretrainedBlocks(self.model, self._cache), torch.arange(2)
-            if self._is_whole:
-                own = self.model(input_ids=some[None].to(self.model.device)).logits[0, -1]
-                found = blocks.compute(some.to(self.model.device), [Part(Cache(), 0, len(some))], 0, None)[0]
-                if not torch.allclose(found, own, rtol=1e-3, atol=1e-3):
-                    return None
-        except (QuorateError, AttributeError, TypeError):  # of a model that asks more of its cache
-            return None
-        return blocks
+    def _generation_path(self) -> GenerationPath:
+        """How further tokens are computed, measured when it is first needed."""
+        if self._held is not None:
+            return GenerationPath("blocks")
+        return measure(self.model, partial(choose_generation_path, self.model))
+
+    @cached_property
+    def _blocks(self) -> PretrainedBlocks:
+        return make_blocks(self.model)
+
+    @cached_property
+    def _is_divisible(self) -> bool:
+        if self._held is None:
+            return measure(self.model, partial(is_divisible, self.model))
+        # The machine that has the ends measures for all. It has not all weights, so it takes random ones.
+        return not self._held.ends or measure(self.model, lambda: is_divisible(make_stand_in(self.model)))
 
     @property
     def blocks(self) -> int:
-        return 0 if self._divided is None else self._divided.count
+        return self._blocks.count if self._is_divisible else 0
+
+    @property
+    def generation_notes(self) -> list[str]:
+        notes = [describe_unused(self.generation_config), _NO_CACHE if self._generation_path.way == "plain" else None]
+        return [each for each in notes if each]
 
     @property
     def width(self) -> int:
         return int(self.model.config.get_text_config().hidden_size)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
-        if self._divided is not None:
-            return self._divided.compute(x, parts, begin, end)
-        found = list[Tensor]()
-        for part, tokens in zip(parts, x.split([each.tokens for each in parts]), strict=True):
-            assert part.cache is not None
-            past = {self._cache: part.cache.past}
-            output = self.model(input_ids=tokens[None], use_cache=True, **past, **self._last_only)
-            part.cache.past = getattr(output, self._cache)
-            found.append(output.logits[0, -1])
-        return torch.stack(found)
+        if self._generation_path.way == "blocks":
+            return self._blocks.compute(x, parts, begin, end)
+        return compute_each(self.model, self._generation_path, x, parts)
 
     def save_pretrained(self, folder: str | Path) -> None:
-        """Write the adapters, or the whole model without any, and the tokenizer."""
-        self.model.save_pretrained(str(folder))
-        self.tokens.save_pretrained(str(folder))
+        """Write the adapters, or the whole model in the dtype of its base, and the tokenizer."""
+        if self._has_adapters or self._checkpoint is None:
+            self.model.save_pretrained(str(folder))
+        else:
+            with _cast(self.model, self._checkpoint.dtypes), self._with_all_ends():
+                self.model.save_pretrained(str(folder))
+        unlimited, self._tokenizer.model_max_length = self._tokenizer.model_max_length, self._longest
+        try:
+            self.tokens.save_pretrained(str(folder))
+        finally:
+            self._tokenizer.model_max_length = unlimited
+
+    @contextmanager
+    def _with_all_ends(self) -> Iterator[None]:
+        """Let `generation_config` name all end tokens for a while, so that `transformers` stops where we do."""
+        config = self.generation_config or SimpleNamespace(eos_token_id=None)
+        before = config.eos_token_id
+        named = [before] if isinstance(before, int) else list(before or ())
+        if more := sorted(self.tokens.ends - set(named)):
+            config.eos_token_id = [*named, *more]
+        try:
+            yield
+        finally:
+            config.eos_token_id = before
+
+
+@contextmanager
+def _cast(model: Any, dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
+    """Give parameters and buffers other dtypes for a while; tied ones stay tied."""
+    tensors = [(each, each.data, dtypes[name]) for name, each in model.state_dict(keep_vars=True).items()]
+    for each, _, dtype in tensors:
+        each.data = each.data.to(dtype)
+    try:
+        yield
+    finally:
+        for each, data, _ in tensors:
+            each.data = data
+
+
+def _find_context(model: Any) -> int:
+    """Return the number of tokens that a model sees at once."""
+    config = model.config.get_text_config()
+    limits = (
+        getattr(config, name, None) for name in ("max_position_embeddings", "max_seq_len", "max_target_positions")
+    )
+    context = next((int(each) for each in limits if each and each > 0), 1 << 30)
+    for name, each in model.named_modules():  # RoBERTa counts positions from after that of padding
+        if name.endswith(".position_embeddings") and getattr(each, "padding_idx", None) is not None:
+            return min(context, int(each.num_embeddings - each.padding_idx - 1))
+    return context
+
+
+def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool) -> None:
+    """Warn if the model that is trained is not the one in its files.
+
+    Raises:
+        RecipeError: if weights are missing that would stay random.
+    """
+    if checkpoint.has_encoder:
+        text = f"`{name}` is an encoder-decoder, of which only the decoder is loaded and trained, without the encoder"
+        warnings.warn(QuorateWarning(text), stacklevel=2)
+    if checkpoint.missing:
+        count, first = len(checkpoint.missing), checkpoint.missing[0]
+        problem = f"`{name}` lacks {count} weights of a causal model, such as `{first}`"
+        if has_adapters:
+            raise RecipeError(f"{problem}, which would stay random", "leave out [task.lora], so that they are trained")
+        warnings.warn(QuorateWarning(f"{problem}, which begin at random"), stacklevel=2)
 
 
 def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:
@@ -163,15 +248,23 @@ def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:
     import peft
 
     settings = {"r": lora.r, "lora_alpha": lora.alpha, "lora_dropout": lora.dropout, "task_type": "CAUSAL_LM"}
+    layers = [name.split(".") for name, each in model.named_parameters() if each.dim() == 2]
+    known = sorted({each[-2] for each in layers if each[-1] == "weight"})
+    # Some routers of experts are derived from `nn.Linear`, but return several tensors, which an adapter can't take.
+    routers = [
+        name for name, each in model.named_modules() if isinstance(each, nn.Linear) and "Router" in type(each).__name__
+    ]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # it corrects `fan_in_fan_out` itself
-        try:
-            made = peft.get_peft_model(model, peft.LoraConfig(target_modules=list(lora.targets) or None, **settings))
-        except ValueError as error:
-            if lora.targets:
-                known = {name.rpartition(".")[2] for name, each in model.named_modules() if not [*each.children()]}
-                raise RecipeError(f"adapters: {short(error)}", f"targets = {sorted(known)}") from error
-            made = peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear", **settings))
+        for targets in [list(lora.targets)] if lora.targets else [None, "all-linear"]:
+            try:
+                excluded = routers if routers and targets == "all-linear" else None
+                config = peft.LoraConfig(target_modules=targets, exclude_modules=excluded, **settings)
+                made = peft.get_peft_model(model, config)
+                break
+            except ValueError as error:
+                if targets is not None:
+                    raise RecipeError(f"adapters: {short(error)}", f"targets = some of {known}") from error
     for name, parameter in made.named_parameters():
         if lora.a == "frozen" and "lora_A" in name:
             parameter.requires_grad = False

@@ -6,7 +6,8 @@ layer. Only the list of its blocks is replaced by one that begins and ends anywh
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -79,10 +80,12 @@ class _Keys:
         return (self.parts, block, keys), values
 
 
-def _attention(module: nn.Module, query: Tensor, keys: Any, values: Tensor, mask: None, **options: Any) -> Any:
+def _attention(module: nn.Module, query: Tensor, keys: Any, values: Tensor, mask: Any, **options: Any) -> Any:
     """Compute attention as `transformers` wants it: (1, heads, rows, width) -> (1, rows, heads, width)."""
     if unknown := [name for name in ("softcap", "s_aux", "position_bias") if options.get(name) is not None]:
         raise RunError(f"the model's attention needs `{unknown[0]}`, which is not known here")
+    if mask is not None:
+        raise RunError("the model's attention has a mask of its own, which is not known here")
     parts, block, new = keys
     scale, window = options.get("scaling"), options.get("sliding_window")
     return attention(parts, block, query[0], new[0], values[0], scale, window).transpose(0, 1)[None], None
@@ -105,6 +108,7 @@ class PretrainedBlocks:
         self._model = getattr(model, "get_base_model", lambda: model)()
         self._cache, self.step = cache, _Step()
         self._config = self._model.config
+        self._switch = find_rope_switch(self._config.get_text_config())
         _require_known_attention(self._model)
         self._parent, self._name = _place_of_blocks(self._model)
         self._own = getattr(self._parent, self._name)
@@ -114,6 +118,28 @@ class PretrainedBlocks:
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
         """See `LanguageModel.compute`."""
+        if self._switch is None or len({each.start + each.tokens > self._switch for each in parts}) == 1:
+            return self._compute(x, parts, begin, end)
+        # The model would encode the positions of all texts as those of the longest.
+        texts = zip(x.split([each.tokens for each in parts]), parts, strict=True)
+        return torch.cat([self._compute(rows, [part], begin, end) for rows, part in texts])
+
+    @contextmanager
+    def without_ends(self) -> Iterator[None]:
+        """Take the embedding and the output layer away for a while, as a machine lacks them that has blocks only."""
+        ends = self._model.get_input_embeddings(), self._model.get_output_embeddings()
+        places = [
+            (each, *child) for each in self._model.modules() for child in each.named_children() if child[1] in ends
+        ]
+        for parent, name, _ in places:
+            setattr(parent, name, _Absent())
+        try:
+            yield
+        finally:
+            for parent, name, layer in places:
+                setattr(parent, name, layer)
+
+    def _compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
         given = None if x.dtype == torch.int64 else x[None]
         inputs = {"input_ids": x[None]} if given is None else {"inputs_embeds": given}
         options = {"position_ids": positions(parts)[None].to(x.device), self._cache: _Keys(parts), "use_cache": True}
@@ -128,6 +154,15 @@ class PretrainedBlocks:
         finally:
             setattr(self._parent, self._name, self._own)
             self.step, self._config._attn_implementation = _Step(), before
+
+
+def find_rope_switch(config: Any) -> int | None:
+    """Return the length above which a model with LongRoPE encodes all positions of a text in another way."""
+    rope = getattr(config, "rope_parameters", None) or {}
+    for each in (rope, *rope.values()):  # some models have parameters for each kind of layer
+        if isinstance(each, dict) and each.get("rope_type") == "longrope":
+            return int(each["original_max_position_embeddings"])
+    return None
 
 
 def _require_known_attention(model: Any) -> None:
@@ -152,6 +187,30 @@ def _place_of_blocks(model: Any) -> tuple[nn.Module, str]:
     raise RecipeError(f"`{type(model).__name__}` does not say which of its layers are blocks, so it can't be divided")
 
 
+class Checkpoint(NamedTuple):
+    """What the files of a model hold.
+
+    Args:
+        dtypes: of its parameters and buffers, by name.
+        missing: the names of the weights that they lack, which are random.
+        has_encoder: whether the model is the decoder of an encoder-decoder.
+    """
+
+    dtypes: dict[str, torch.dtype]
+    missing: list[str]
+    has_encoder: bool
+
+
+def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
+    """Return a causal model in float32, and what its files hold."""
+    options = options_of(name)
+    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options)
+    has_encoder = getattr(transformers.AutoConfig.from_pretrained(name, **options), "is_encoder_decoder", False)
+    dtypes = {key: each.dtype for key, each in model.state_dict().items()}
+    missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
+    return model.float(), Checkpoint(dtypes, missing, has_encoder)
+
+
 def load(transformers: Any, name: str, held: Held | None) -> Any:
     """Return a causal model in float32.
 
@@ -160,13 +219,14 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
         held: what is needed of it: the rest is never read. None: all.
     """
     if held is None:
-        return transformers.AutoModelForCausalLM.from_pretrained(name, **options_of(name)).float()
+        return load_whole(transformers, name)[0]
     config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
     with torch.device("meta"):
         whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
 
     def built(model: Any, config: Any, *others: Any, **options: Any) -> None:
         whole.__init__(model, config, *others, **options)
+        _require_known_attention(model)
         parent, name = _place_of_blocks(model)
         blocks = getattr(parent, name)
         for number in range(len(blocks)):
@@ -179,7 +239,12 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
     if not held.ends:
         config.tie_word_embeddings = False
     kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__})
-    return kind.from_pretrained(name, config=config, dtype=torch.float32, **options_of(name))
+    try:
+        return kind.from_pretrained(name, config=config, dtype=torch.float32, **options_of(name))
+    except AttributeError as error:  # its code reaches into a layer that is absent
+        raise RecipeError(
+            f"`{whole.__name__}` needs all of its layers on one machine, so it can't be divided"
+        ) from error
 
 
 class _Absent(nn.Module):

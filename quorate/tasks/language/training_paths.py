@@ -6,28 +6,23 @@ the full length of a sequence, and if no gradient flows from one document into a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from quorate.core.errors import RecipeError
-from quorate.core.global_generators import seeded
 from quorate.core.registry import short
+from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
 from quorate.tasks.language.model import document_spans
 from quorate.tasks.language.packing import opened
 
 _SHORT = 12  # tokens of the measurements that don't depend on the length
 _BEGINS = (0, 3, 4, 7)  # of the documents in a packed sequence; one has a single token, as padding has
-_COLUMNS = 256  # logits of each position that are compared
-_ROUNDING = 2e-4  # of logits in float32, relative to their spread
 _LOSS_ROUNDING = 4e-6  # of a loss in float32, relative
 
-_T = TypeVar("_T")
 Packing = Literal["positions", "mask"]
 
 
@@ -46,9 +41,18 @@ class TrainingPath(NamedTuple):
     auxiliary: bool = False
 
 
-def call_plain(model: Any, tokens: Tensor, **more: Any) -> Any:
-    """Return the model's output for the tokens (length,) of one document."""
-    return model(input_ids=tokens[None], use_cache=False, **more)
+class _Selections(TorchFunctionMode):
+    """Records among how many candidates `topk` selects: always as many experts, but more tokens in a longer text."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sizes = set[int]()
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **(kwargs or {}))
+        if function in (torch.topk, Tensor.topk) and args:
+            self.sizes |= {size for size, kept in zip(args[0].shape, result[0].shape, strict=True) if kept < size}
+        return result
 
 
 def call_packed(model: Any, packing: Packing, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
@@ -78,7 +82,10 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
             return TrainingPath(None, reason, auxiliary=True)
         tokens = opened(x)[0]
         documents = [tokens[row, begin:end] for row, begin, end in document_spans(x)]
-        alone = [sample_logits(call_plain(model, each).logits[0]) for each in documents]
+        with _Selections() as of_long:
+            alone = [sample_logits(call_plain(model, documents[0]).logits[0])]
+        with _Selections() as of_short:
+            alone += [sample_logits(call_plain(model, each).logits[0]) for each in documents[1:]]
     except RecipeError:
         raise
     except Exception as error:
@@ -86,6 +93,8 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
             f"`{name}` fails in `transformers` on a text of up to {length} tokens: {short(error)}",
             "a smaller `length`, or a causal language model that takes `input_ids` alone",
         ) from error
+    if of_long.sizes - of_short.sizes:
+        return TrainingPath(None, "this model selects the top tokens of a sequence, and packing changes how ties end")
     expected = torch.cat(alone)
     by_positions, reason = _try_packing(model, "positions", x, expected)
     by_mask, _ = _try_packing(model, "mask", x, expected)
@@ -159,50 +168,3 @@ def _mark_documents(tokens: Tensor) -> Tensor:
     marked = tokens.clone()
     marked[begins] = -1 - tokens[begins]
     return marked
-
-
-def synthetic_tokens(model: Any, rows: int, length: int) -> Tensor:
-    """Return tokens (rows, length) that are the same everywhere, and have no special meaning for the model."""
-    configs = model.config.to_dict(), model.config.get_text_config().to_dict()
-    special = {each for config in configs for key, each in config.items() if "token_i" in key and isinstance(each, int)}
-    ordinary = [each for each in range(min(configs[1].get("vocab_size") or 256, 4096)) if each not in special]
-    chosen = torch.randint(len(ordinary), (rows, length), generator=torch.Generator().manual_seed(0))
-    return torch.tensor(ordinary)[chosen].to(next(model.parameters()).device)
-
-
-def sample_logits(logits: Tensor) -> Tensor:
-    """Return a copy of some evenly spaced logits (..., vocabulary) of each position."""
-    return logits[..., :: max(1, logits.shape[-1] // _COLUMNS)].float().clamp(min=-1e4)
-
-
-def are_close(found: Tensor, expected: Tensor) -> bool:
-    """Return whether logits (positions, vocabulary) are equal up to rounding at every position."""
-    allowed = expected > -1e4  # some models rule tokens out
-    mean = (expected * allowed).sum(-1, keepdim=True) / allowed.sum(-1, keepdim=True)
-    spread = ((expected - mean) * allowed).norm(dim=-1)
-    return found.shape == expected.shape and bool(((found - expected).norm(dim=-1) <= _ROUNDING * spread).all())
-
-
-def measure(model: Any, function: Callable[[], _T]) -> _T:
-    """Run a measurement in evaluation mode, and leave the model and the random state as they were.
-
-    It gets a thread of its own, which the caller's autocast, inference mode and counters of operations don't reach.
-    """
-
-    def run() -> _T:
-        with _evaluation_mode(model), torch.no_grad(), seeded(0, next(model.parameters()).device):
-            return function()
-
-    with ThreadPoolExecutor(1, "measurement") as thread:
-        return thread.submit(run).result()
-
-
-@contextmanager
-def _evaluation_mode(model: Any) -> Iterator[None]:
-    modes = [(module, module.training) for module in model.modules()]
-    model.eval()
-    try:
-        yield
-    finally:
-        for module, mode in modes:
-            module.training = mode

@@ -1,0 +1,164 @@
+"""How a model of `transformers` computes further tokens of texts, decided by a measurement on synthetic tokens.
+
+The reference is the plain call of the model on the whole text. The fastest path that gives its logits is taken: our
+blocks, which let texts share a step; the cache of `transformers`; or the plain call itself, for each token.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
+from quorate.tasks.language.pretrained_blocks import PretrainedBlocks
+from quorate.tasks.language.rows import Cache, Part
+
+_WINDOW = 4  # tokens of every window during a measurement
+_WINDOWS = re.compile(r"(.*_)?window(_size|_len)?|attention_chunk_size|floor_scale")
+_STEPS = ((6, 2), (3, 1), (1, 1), (1, 1))  # new tokens of two texts, which outgrow the window
+_CACHES = ("cache", "past_key_values", "cache_params", "state")  # names of the argument
+
+_Compute = Callable[[Tensor, Sequence[Part]], Tensor]
+
+
+class GenerationPath(NamedTuple):
+    """How further tokens are computed.
+
+    Args:
+        way: "blocks": by `PretrainedBlocks`; "cache": with the cache of `transformers`; "plain": without a cache.
+        positions: whether the model is given `position_ids` beside its cache.
+        by_token: whether the cache takes single tokens only, so that a prompt is computed anew with each of its parts.
+    """
+
+    way: Literal["blocks", "cache", "plain"]
+    positions: bool = False
+    by_token: bool = False
+
+
+def choose_generation_path(model: Any) -> GenerationPath:
+    """Measure which path gives the model's own logits."""
+    if _is_exact(model, lambda: partial(make_blocks(model).compute, begin=0, end=None)):
+        return GenerationPath("blocks")
+    paths = [GenerationPath("cache", positions, by_token) for by_token in (False, True) for positions in (False, True)]
+    exact = (each for each in paths if _is_exact(model, partial(partial, compute_each, model, each)))
+    return next(exact, GenerationPath("plain"))
+
+
+def is_divisible(model: Any) -> bool:
+    """Measure whether the model gives its own logits if each block is computed by itself, from hidden states alone."""
+
+    def compute(blocks: PretrainedBlocks, x: Tensor, parts: Sequence[Part]) -> Tensor:
+        x = blocks.compute(x, parts, 0, 0)
+        with blocks.without_ends():
+            for number in range(blocks.count):
+                x = blocks.compute(x, parts, number, number + 1)
+        return blocks.compute(x, parts, blocks.count, None)
+
+    return _is_exact(model, lambda: partial(compute, make_blocks(model)))
+
+
+def make_blocks(model: Any) -> PretrainedBlocks:
+    """Return the blocks of a model, maybe with adapters.
+
+    Raises:
+        RecipeError: if they are not known.
+    """
+    return PretrainedBlocks(model, _find_cache_argument(model))
+
+
+def make_stand_in(part: Any) -> Any:
+    """Return a whole model of the architecture of a part, whose random weights share the memory of the largest one."""
+    part = _without_adapters(part)
+    with torch.device("meta"):
+        model = type(part).__base__(copy.deepcopy(part.config))  # see `pretrained_blocks.load`
+    for module in model.modules():
+        for name, buffer in module.named_buffers(recurse=False):
+            setattr(module, name, torch.zeros_like(buffer, device="cpu"))
+    model.initialize_weights()  # computes the buffers
+    parameters = [(module, *each) for module in model.modules() for each in module.named_parameters(recurse=False)]
+    shared = torch.empty(max(each.numel() for *_, each in parameters) + len(parameters))
+    shared.normal_(0, model.config.get_text_config().hidden_size ** -0.5)
+    for offset, (module, name, each) in enumerate(parameters):
+        values = shared[offset : offset + each.numel()].view(each.shape)
+        setattr(module, name, nn.Parameter(values if each.dim() > 1 else 1 + values, requires_grad=False))
+    return model.eval()
+
+
+def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Part]) -> Tensor:
+    """Return the logits (texts, vocabulary) after the new tokens (rows,) of texts, one text after the other."""
+    taken = inspect.signature(_without_adapters(model).forward).parameters
+    last_only = {"logits_to_keep": 1} if "logits_to_keep" in taken else {}
+    found, name = list[Tensor](), _find_cache_argument(model)
+    for part, new in zip(parts, x.split([each.tokens for each in parts]), strict=True):
+        assert part.cache is not None
+        held: Any = part.cache.past
+        text, past = (new, None) if held is None else (torch.cat([held[0], new]), held[1])
+        if path.way == "plain":
+            output = call_plain(model, text, **last_only)
+        else:
+            if path.by_token and len(new) > 1:
+                new, past = text, None
+            every = torch.arange(len(text) - len(new), len(text), device=new.device)
+            positions = {"position_ids": every[None]} if path.positions else {}
+            output = model(input_ids=new[None], use_cache=True, **{name: past}, **positions, **last_only)
+            past = getattr(output, name)
+        part.cache.past = text, past
+        found.append(output.logits[0, -1])
+    return torch.stack(found)
+
+
+def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:
+    """Return whether a path gives the logits of the plain call, for two texts that share their steps."""
+    texts = synthetic_tokens(model, 2, sum(first for first, _ in _STEPS))
+    caches, starts = (Cache(), Cache()), [0, 0]
+    try:
+        with _shrink_windows(model):
+            compute, expected = prepare(), [sample_logits(call_plain(model, each).logits[0]) for each in texts]
+            for counts in _STEPS:
+                parts = [Part(*each) for each in zip(caches, starts, counts, strict=True)]
+                new = [text[part.start : part.start + part.tokens] for text, part in zip(texts, parts, strict=True)]
+                starts = [part.start + part.tokens for part in parts]
+                last = torch.stack([logits[end - 1] for logits, end in zip(expected, starts, strict=True)])
+                if not are_close(sample_logits(compute(torch.cat(new), parts)), last):
+                    return False
+    except Exception:  # the model asks for more than the path offers, in a way of its own
+        return False
+    return True
+
+
+@contextmanager
+def _shrink_windows(model: Any) -> Iterator[None]:
+    """Make all windows of attention small, so that a few tokens show what thousands would."""
+    modules = list(model.modules())
+    configs = [getattr(module, "config", None) for module in modules]
+    owners = {id(each): vars(each) for each in (*modules, *configs) if hasattr(each, "__dict__")}
+    windows = [
+        (values, name, size)
+        for values in owners.values()
+        for name, size in values.items()
+        if type(size) is int and size > _WINDOW and _WINDOWS.fullmatch(name)
+    ]
+    for values, name, _ in windows:
+        values[name] = _WINDOW
+    try:
+        yield
+    finally:
+        for values, name, size in windows:
+            values[name] = size
+
+
+def _find_cache_argument(model: Any) -> str:
+    taken = inspect.signature(_without_adapters(model).forward).parameters
+    return next((name for name in _CACHES if name in taken), "past_key_values")
+
+
+def _without_adapters(model: Any) -> Any:
+    return getattr(model, "get_base_model", lambda: model)()

@@ -1,0 +1,70 @@
+"""Measurements of a model of `transformers` on synthetic tokens, which read no data and change no state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from quorate.core.global_generators import seeded
+
+_COLUMNS = 256  # logits of each position that are compared
+_ROUNDING = 2e-4  # of logits in float32, relative to their spread
+
+_T = TypeVar("_T")
+
+
+def call_plain(model: Any, tokens: Tensor, **more: Any) -> Any:
+    """Return the model's output for the tokens (length,) of one document."""
+    return model(input_ids=tokens[None], use_cache=False, **more)
+
+
+def synthetic_tokens(model: Any, rows: int, length: int) -> Tensor:
+    """Return tokens (rows, length) that are the same everywhere, and have no special meaning for the model."""
+    configs = model.config.to_dict(), model.config.get_text_config().to_dict()
+    special = {each for config in configs for key, each in config.items() if "token_i" in key and isinstance(each, int)}
+    ordinary = [each for each in range(min(configs[1].get("vocab_size") or 256, 4096)) if each not in special]
+    chosen = torch.randint(len(ordinary), (rows, length), generator=torch.Generator().manual_seed(0))
+    return torch.tensor(ordinary)[chosen].to(next(model.parameters()).device)
+
+
+def sample_logits(logits: Tensor) -> Tensor:
+    """Return a copy of some evenly spaced logits (..., vocabulary) of each position."""
+    return logits[..., :: max(1, logits.shape[-1] // _COLUMNS)].float().clamp(min=-1e4)
+
+
+def are_close(found: Tensor, expected: Tensor) -> bool:
+    """Return whether logits (positions, vocabulary) are equal up to rounding at every position."""
+    allowed = expected > -1e4  # some models rule tokens out
+    mean = (expected * allowed).sum(-1, keepdim=True) / allowed.sum(-1, keepdim=True)
+    spread = ((expected - mean) * allowed).norm(dim=-1)
+    return found.shape == expected.shape and bool(((found - expected).norm(dim=-1) <= _ROUNDING * spread).all())
+
+
+def measure(model: Any, function: Callable[[], _T]) -> _T:
+    """Run a measurement in evaluation mode, and leave the model and the random state as they were.
+
+    It gets a thread of its own, which the caller's autocast, inference mode and counters of operations don't reach.
+    """
+
+    def run() -> _T:
+        with _evaluation_mode(model), torch.no_grad(), seeded(0, next(model.parameters()).device):
+            return function()
+
+    with ThreadPoolExecutor(1, "measurement") as thread:
+        return thread.submit(run).result()
+
+
+@contextmanager
+def _evaluation_mode(model: Any) -> Iterator[None]:
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    try:
+        yield
+    finally:
+        for module, mode in modes:
+            module.training = mode
