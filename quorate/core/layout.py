@@ -4,8 +4,9 @@ Buffers that training changes, such as the running statistics of batch normalisa
 averaged wherever parameters or gradients are. Their entries of a gradient are the old value minus the new one, and
 optimizers subtract them as they are. Integers and flags travel as numbers, and are rounded where the module gets them.
 
-A parameter that is frozen for good has no place. One that is unfrozen at a later step has its place from the start, so
-that codecs and aggregators see the same shapes in all steps: until then, its entries of a gradient are 0.
+A parameter that is frozen for good has no place, unless the forward pass changes it: then it counts as a buffer. One
+that is unfrozen at a later step has its place from the start, so that codecs and aggregators see the same shapes in all
+steps: until then, its entries of a gradient are 0.
 """
 
 from __future__ import annotations
@@ -79,10 +80,11 @@ class Layout:
         return layout.with_buffers(module, buffers)
 
     def with_buffers(self, module: nn.Module, names: Collection[str]) -> Layout:
-        """Return the layout with some buffers of the module as its last entries."""
+        """Return the layout with some buffers or frozen parameters of the module as its last entries."""
         places, offset = list(self.places), self.numel
-        for name, buffer in module.named_buffers():
-            if name in names:
+        trained = {name for name, _, _ in places}
+        for name, buffer in (*module.named_buffers(), *module.named_parameters()):
+            if name in names and name not in trained:
                 places.append((name, buffer.shape, offset))
                 offset += buffer.numel()
         return replace(self, places=tuple(places), numel=offset, buffers=offset - self.numel)
@@ -181,12 +183,13 @@ class Layout:
 
     def adopt(self, module: nn.Module, flat: Tensor) -> None:
         """Make a module's parameters views of a flat tensor (d,), so that both share their memory; copy its buffers."""
-        named, buffers = dict(module.named_parameters()), dict(module.named_buffers())
+        named: dict[str, Tensor] = {**dict(module.named_buffers()), **dict(module.named_parameters())}
+        buffers = self.buffer_views(flat)
         for name, view in self.views(flat).items():
-            if name in named:
-                named[name].data = view
+            if name in buffers or not isinstance(named[name], nn.Parameter):
+                copy_to_buffer(named[name], view)
             else:
-                copy_to_buffer(buffers[name], view)
+                named[name].data = view
 
 
 def copy_to_buffer(buffer: Tensor, value: Tensor) -> None:

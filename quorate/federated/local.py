@@ -362,8 +362,10 @@ def _plain_step(gradient: object, layout: Layout, work: LocalWork) -> Callable[[
 def _accumulate(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], work: LocalWork) -> Trained:
     """Return the mean of loss and gradient over all samples; each batch is one step."""
     total, loss, samples = empty_sum(work.start), 0.0, work.samples
-    for batch in work.batches:
-        value, slope = gradient(work.start, batch)
+    batches = list(work.batches)
+    whole = gradient.normalize(work.start, batches) if isinstance(gradient, Gradient) and len(batches) > 1 else None
+    for batch in batches:
+        value, slope = gradient(work.start, batch._replace(normalizers=whole))
         total.add_(slope, alpha=batch.size / samples)
         loss += value * batch.size / samples
     return Trained(work.start, loss, len(work.sizes), total)

@@ -70,6 +70,11 @@ class LoadBalancer:
         return self._training.divided_batch(self._node.rank, step, self._sizes, drawn)
 
     @property
+    def sizes(self) -> list[int] | None:
+        """The numbers of samples in the workers' batches; None without load balancing."""
+        return self._sizes if self._active else None
+
+    @property
     def weights(self) -> Weights:
         """How much each worker counts in an average, so that its expectation is that of equal batches."""
         return self._training.divided_weights(self._sizes) if self._active else self._training.weights

@@ -257,6 +257,6 @@ def _divided(batch: Batch, micro_batches: int) -> list[Batch]:
         return [batch]
     parts = batch.indices.tensor_split(micro_batches)
     return [
-        Batch(indices, len(indices), (*batch.stream, "part", number), batch.rand)
+        Batch(indices, len(indices), (*batch.stream, "part", number), batch.rand, 1, batch.normalizers)
         for number, indices in enumerate(parts)
     ]

@@ -29,6 +29,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, planned
 from quorate.programs._barrier import Barrier
 from quorate.programs._deltas import require_single_message
+from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.parameter_servers.shard import FINAL, PULL, PUSH, ParameterShard, with_clock
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -194,11 +195,12 @@ async def parameter_server(
         await shard.serve(steps)
         return (await node.recv(0, (parameters,), FINAL))[1][0]
     service = node.background(shard.serve(steps)) if shard is not None and in_background else None
-    step = start
+    step, whole = start, WholeBatch(node, training, exchange, batch, gathers=False, active=not staleness)
     while step < steps:
         context = StepContext(step, node.rank, node.size, training.rand)
-        samples = training.batch(node.rank, step, batch)
+        samples = await whole.join(parameters, training.batch(node.rank, step, batch), training.weights)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
+        loss = whole.scale_loss(loss, samples)
         clock = torch.tensor([step + 1])
         pulling = [node.recv(rank, (parameters[a:b], clock), PULL) for rank, (a, b) in ranges.items()]
         pushing = []

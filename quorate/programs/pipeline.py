@@ -35,6 +35,7 @@ from quorate.programs import Plan, planned
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import GroupPasses, PartPasses
 from quorate.programs._pipeline_step import StageWorker
+from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.cuts import Cut
 from quorate.programs.cuts._checks import checked as checked_cut
 from quorate.programs.cuts._unit_costs import unit_costs
@@ -154,8 +155,12 @@ async def pipeline(
     average = leaf(own, "average") if local_steps > 1 else None
     del own
     alone, free = copies.size == group.size == 1 and optimizer.elementwise, None
+    whole = WholeBatch(copies, training, exchange, batch, active=local_steps == 1)
     for step in range(start, steps):
         samples = training.batch(place.data, step, batch)
+        if pipe.holders[-1] == line.rank:  # it computes the loss
+            samples = await whole.join(parameters, samples._replace(parts=micro_batches), training.weights)
+            samples = training.with_normalizers(samples)
         loss, total = await pipe.gradient(parameters, samples, min(micro_batches, samples.size), actions, step, free)
         gradient, context = (
             await pipe.passes.add_up(total.flat),
@@ -187,7 +192,7 @@ async def pipeline(
         if node.should_checkpoint(step + 1):
             kept = {"part": parameters, "optimizer": state, "exchange": codec_state}
             kept |= {} if average is None else {"average": average}
-        node.commit(step + 1, loss, {}, state_names.named(kept, stage.layout), measures)
+        node.commit(step + 1, whole.scale_loss(loss, samples), {}, state_names.named(kept, stage.layout), measures)
     stage.adopt(parameters)
     return PartOfModel(stage.layout, parameters, stage.untrained(), pipe.passes.entries())
 

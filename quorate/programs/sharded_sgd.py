@@ -36,6 +36,7 @@ from quorate.programs import Plan, planned
 from quorate.programs._sharded_model import ShardedModel
 from quorate.programs._shared_gradients import averaged, require_shareable
 from quorate.programs._shares import cumulative, entries, whole_parameters
+from quorate.programs._whole_batch import WholeBatch
 from quorate.training.divided_training import DividedTraining
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -172,8 +173,9 @@ async def _with_whole_model(
     update = advance.update(layout)
     start, shared, own = node.restore({"parameters": training.initial()}, {"optimizer": {}})
     parameters, state = leaf(shared, "parameters"), branch(own, "optimizer")
+    whole = WholeBatch(node, training, exchange, batch)
     for step in range(start, steps):
-        samples = training.batch(node.rank, step, batch)
+        samples = await whole.join(parameters, training.batch(node.rank, step, batch), training.weights)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         context = StepContext(step, node.rank, node.size, training.rand)
         averaging = averaged(node, exchange, gradient, sizes, context, training.weights)
@@ -181,7 +183,7 @@ async def _with_whole_model(
         (mine,) = await advance.clip([await averaging], [layout])
         share, state = await advance(update, parameters[first:last].clone(), mine, state, step)
         parameters = await all_gather(node, share, sizes)
-        node.commit(step + 1, loss, {"parameters": parameters}, {"optimizer": state})
+        node.commit(step + 1, whole.scale_loss(loss, samples), {"parameters": parameters}, {"optimizer": state})
     return parameters
 
 
@@ -209,8 +211,10 @@ async def _with_divided_model(
     async def apply(step: int, number: int, gradient: Tensor) -> None:
         shares[number], states[number] = await advance(updates[number], shares[number], gradient, states[number], step)
 
+    whole = WholeBatch(node, training, exchange, batch)
     for step in range(start, steps):
-        samples = training.batch(node.rank, step, batch)
+        samples = await whole.join(shares[0], training.batch(node.rank, step, batch), training.weights)
+        samples = training.with_normalizers(samples)
         context, gradients = StepContext(step, node.rank, node.size, training.rand), dict[int, Tensor]()
 
         async def collect(number: int, gradient: Tensor, into: dict[int, Tensor] = gradients) -> None:
@@ -225,7 +229,7 @@ async def _with_divided_model(
         del gradients
         measures = await model.evaluate(shares) if node.evaluates(step + 1) or step + 1 == steps else {}
         kept: Tree = {"shares": dict(_numbered(shares)), "optimizer": dict(_numbered(states))}
-        node.commit(step + 1, loss, {}, kept, measures)
+        node.commit(step + 1, whole.scale_loss(loss, samples), {}, kept, measures)
         del kept
     states.clear()  # before whole parts take its place
     return await model.divided_by_part(shares)

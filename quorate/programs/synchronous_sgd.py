@@ -17,6 +17,7 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs._load_balancing import LoadBalancer
+from quorate.programs._whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -50,10 +51,13 @@ async def synchronous_sgd(
     parameters, optimizer_state = leaf(shared, "parameters"), branch(shared, "optimizer")
     codec_state = branch(own, "exchange")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
+    whole = WholeBatch(node, training, exchange, batch)
     for step in range(start, steps):
-        began, samples = node.now(), balancer.batch(step)
+        samples = await whole.join(parameters, balancer.batch(step), balancer.weights, balancer.sizes)
+        began = node.now()
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         balancer.add_step(node.now() - began)
+        loss = whole.scale_loss(loss, samples, balancer.sizes)
         context = StepContext(step, node.rank, node.size, training.rand)
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, balancer.weights)
         factor = learning_rate(step, node.size)

@@ -13,6 +13,7 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, QuorateError
 from quorate.runs import workloads
 from quorate.runs.energy import in_words
+from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
@@ -75,6 +76,7 @@ def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
         return [("forecast", f"not known, as the task can't be loaded: {error.problem}")]
     kind.require_possible(recipe, training)
     notes = [("data", note) for note in training.task.notes]
+    notes += [("loss", note) for note in describe_loss(recipe, training)]
     try:
         found = forecast(recipe, size, training)
     except NotForecast as error:

@@ -25,6 +25,8 @@ def vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]) -> 
     Returns:
         What the calls would return, up to rounding; a TaskError where a loss is not finite.
     """
+    if any(batch.normalizers is not None for _, batch in requests):
+        return [_compute_alone(gradient, *each) for each in requests]
     shared = all(parameters is requests[0][0] for parameters, _ in requests)
     at_once = models_at_once(gradient, requests[0][1].size)
     results: list[tuple[float, Tensor] | Exception] = []
@@ -32,7 +34,19 @@ def vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]) -> 
         chunk = requests[first : first + at_once]
         parameters = chunk[0][0] if shared else torch.stack([each for each, _ in chunk])
         results += _split(*stacked_gradients(gradient, parameters, torch.stack([batch.indices for _, batch in chunk])))
-    return results
+    # A batch of which all labels are ignored has the loss NaN, but is no error.
+    failed = (isinstance(each, Exception) for each in results)
+    return [
+        _compute_alone(gradient, *asked) if again else found
+        for again, asked, found in zip(failed, requests, results, strict=True)
+    ]
+
+
+def _compute_alone(gradient: Gradient, parameters: Tensor, batch: Batch) -> tuple[float, Tensor] | Exception:
+    try:
+        return gradient(parameters, batch)
+    except QuorateError as error:
+        return error
 
 
 def models_at_once(gradient: Gradient, batch: int) -> int:

@@ -8,9 +8,9 @@ whole model exists on torch's device "meta" only: it has shapes, but no memory.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,14 +22,18 @@ from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, Units, named
 from quorate.training.activations import Activations, of_each
-from quorate.training.gradient import Batch, Objective, apply, describe_exception, made
+from quorate.training.call_mode import find_tensors
+from quorate.training.frozen_state import UndoneWrites, frozen_parameters
+from quorate.training.gradient import Batch, Objective, apply, describe_exception, made, report_failure
 from quorate.training.initial_weights import load_weights
+from quorate.training.loss_weights import LossWeights, Observer, combine_counts
 from quorate.training.model_graph import ModelGraph, trace
 from quorate.training.multiplications import multiplications
 from quorate.training.saved_activations import saved_bytes
 from quorate.training.training import Training
 
 META = "meta"
+_ANY_OUTPUT = 0.37  # a logit, a probability, and unlike any target
 
 
 class DividedTraining(Training):
@@ -51,6 +55,9 @@ class DividedTraining(Training):
         """Return the names of the buffers that a forward pass in training mode writes to.
 
         On the device "meta", torch does not write to running statistics.
+
+        Raises:
+            RecipeError: if it writes to a frozen parameter.
         """
         found = {
             f"{prefix}.{name}"
@@ -59,10 +66,17 @@ class DividedTraining(Training):
             for name, _ in module.named_buffers(recurse=False)
         }
         before = {name: buffer._version for name, buffer in objective.named_buffers()}
-        if before.keys() - found:
+        writes = UndoneWrites(frozen := frozen_parameters(objective.model))
+        if before.keys() - found or frozen:
             objective.resume_training()
-            with suppress(Exception):  # a model that can't be followed is refused when its units are looked for
+            with suppress(Exception), writes:  # a model that can't be followed is refused when its units are looked for
                 apply(objective.model, self._example(2))
+        if writes.written:
+            raise RecipeError(
+                f"the model changes its frozen parameter `{min(writes.written)}` in the forward pass, which is not"
+                " possible if it is divided among workers",
+                'make it a buffer, by `register_buffer`; or name = "synchronous_sgd" in [program]',
+            )
         return found | {name for name, buffer in objective.named_buffers() if buffer._version != before[name]}
 
     @property
@@ -203,6 +217,48 @@ class DividedTraining(Training):
                 offset += shape.numel()
                 buffers += shape.numel() * (start >= self.layout.numel - self.layout.buffers)
         return Layout(tuple(places), offset, self.layout.dtype, buffers)
+
+    @cached_property
+    def loss_weights(self) -> LossWeights:
+        """The terms of the loss that need weights; they are counted on a constant in place of the model's output.
+
+        Raises:
+            RecipeError: if a normaliser depends on the output.
+        """
+        weights = self.gradient.loss_weights = LossWeights(self.task.loss, self._observe_loss, self.train)
+        if any(each.of_outputs for each in weights.terms):
+            raise RecipeError(
+                "the loss is divided by a number that depends on the model's outputs, which is not possible if the"
+                " model is divided among workers",
+                'divide by a number that follows from the targets; or name = "synchronous_sgd" in [program]',
+            )
+        return weights
+
+    def _observe_loss(self, x: Any, y: Any, observer: Observer | None) -> None:
+        inputs = next(find_tensors(x))
+        like = self.outputs_like(len(inputs))[-1]
+        with seeded(0, self.device), observer or nullcontext():
+            output = of_each(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
+            output = of_each(lambda each: each.requires_grad_(each.is_floating_point()), output)
+            loss = self.task.loss(cast(Tensor, output), y)
+        if observer is not None:
+            observer.finish(loss, output)
+
+    def count(self, parameters: Tensor, batch: Batch, keep: bool = True) -> list[float]:
+        """Return the normaliser of each term of the loss for a batch, which does not depend on the parameters."""
+        counts = list[list[float]]()
+        for indices, stream in self.gradient.divide(batch):
+            x, y = self.train.take(indices, batch.rand, stream)
+            with report_failure():
+                counts.append(self.loss_weights.count(x, y, len(indices)))
+        return [sum(each) for each in zip(*counts, strict=True)]
+
+    def with_normalizers(self, batch: Batch) -> Batch:
+        """Return a batch with normalisers, if the loss needs any: its own, unless it has those of a larger one."""
+        if batch.normalizers is not None or not self.loss_weights.terms:
+            return batch
+        whole = self.loss_weights.assumed or combine_counts([self.count(self._initial, batch)], [batch.size])
+        return batch._replace(normalizers=whole)
 
     def buffer_factor(self, batch: Batch) -> float:
         """Return the factor of the changes of buffers that a batch causes, which follows from the task's rule."""

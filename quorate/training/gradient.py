@@ -6,12 +6,13 @@ that training changes (running statistics) are entries of the flat tensors; see 
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import traceback
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -26,11 +27,18 @@ from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
+from quorate.training import call_mode, frozen_state, reductions
 from quorate.training.backward import Backward
+from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import DistanceCorrelationLoss
+from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
+from quorate.training.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
 from quorate.training.model_size import SMALLER, limit_parameters
 
 _TRIAL = 32  # samples of the pass that finds changing buffers
+_PASSING = (__file__, call_mode.__file__, frozen_state.__file__, reductions.__file__, contextlib.__file__)
+"""Files through which exceptions of the user's code pass."""
+_KEPT = 1 << 28  # bytes of samples that are kept between counting them and computing their gradient
 
 
 class TaskError(QuorateError):
@@ -46,6 +54,7 @@ class Batch(NamedTuple):
         stream: names of the random stream, below `rand`, for the module's own randomness.
         rand: the run's random stream.
         parts: number of equal parts whose gradients are added up one after another, to save memory.
+        normalizers: of the larger batch that this one is a part of, such as that of all workers; None: it stands alone.
     """
 
     indices: Tensor
@@ -53,6 +62,7 @@ class Batch(NamedTuple):
     stream: tuple[str | int, ...]
     rand: Rand
     parts: int = 1
+    normalizers: Normalizers | None = None
 
     @property
     def seed(self) -> int:
@@ -99,17 +109,25 @@ class Objective(nn.Module):
         taken = inspect.signature(self.model.forward).parameters
         return {next((name for name in TARGETS if name in taken), TARGETS[0]): y}
 
-    def forward(self, x: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss of a batch, with the l2 penalty and the distance correlation."""
-        targets = self.targets(y)
-        if self.no_peek is None:
-            output = apply(self.model, x, **targets)
-            if not isinstance(output, Tensor):
-                self._require_own_loss(output)
+    def forward(self, x: Tensor, y: Tensor, observer: Observer | None = None) -> Tensor:
+        """Return the mean loss of a batch, with the l2 penalty and the distance correlation.
+
+        Args:
+            observer: of the model and its loss; it may weight the loss, but not the penalties.
+        """
+        targets, leakage = self.targets(y), None
+        with observer or nullcontext():
+            if self.no_peek is None:
+                output = apply(self.model, x, **targets)
+                if not isinstance(output, Tensor):
+                    self._require_own_loss(output)
+            else:
+                output, leakage = self.no_peek.apply(partial(apply, self.model, **targets), x)
             value = self.loss(output, y)
-        else:
-            output, leakage = self.no_peek.apply(partial(apply, self.model, **targets), x)
-            value = self.loss(output, y) + leakage
+        if observer is not None:
+            value = observer.finish(value, output)
+        if leakage is not None:
+            value = value + leakage
         if self.l2:
             value = value + self.l2 / 2 * sum(parameter.square().sum() for parameter in self.model.parameters())
         return value
@@ -156,10 +174,18 @@ class Gradient:
         self.objective, self.layout, self.data = objective, layout, data
         self.settings = settings or TrainingSettings()
         self.buffer_factors = 1.0 if buffer_factor is None else buffer_factor
-        named, buffers = dict(objective.named_parameters()), dict(objective.named_buffers())
-        self._parameters = [named[name] for name, _, _ in layout.places if name in named]
-        self._buffers = {name: buffers[name] for name, _, _ in layout.places if name in buffers}
-        self._backward_pass = Backward(layout, {name: named[name] for name, _, _ in layout.places if name in named})
+        named: dict[str, Tensor] = {**dict(objective.named_buffers()), **dict(objective.named_parameters())}
+        trained = len(layout.parameters.places)
+        self._parameters = [named[name] for name, _, _ in layout.places[:trained]]
+        self._buffers = {name: named[name] for name, _, _ in layout.places[trained:]}
+        self._trained = {name: cast(nn.Parameter, named[name]) for name, _, _ in layout.places[:trained]}
+        self._backward_pass = Backward(layout, self._trained)
+        self._frozen = FrozenSamples(frozen_parameters(objective, {name for name, _, _ in layout.places}))
+        self.loss_weights = LossWeights(
+            objective.loss, partial(_observe, objective, self._buffers, self.settings), data
+        )
+        """The terms of the loss that need weights where a batch is divided."""
+        self._taken = dict[tuple[str | int, ...], tuple[Tensor, Any, Any]]()
         self._adopted: Tensor | None = None
         self._probed = False
         self.stochastic = False
@@ -207,14 +233,22 @@ class Gradient:
         """Find out, on the first batch, whether the module is stochastic.
 
         Raises:
-            TaskError: if it changes a buffer that did not change in the trial pass of `changing_buffers`.
+            TaskError: if it changes a buffer that did not change in the trial pass of `changing_buffers`, or a
+                parameter that the optimizer would change, too.
         """
         if self._probed:
             return
         buffers = {name: buffer.clone() for name, buffer in self.objective.named_buffers()}
-        with self.seeded(batch.seed) as drawn:
-            self._compute(parameters, batch)
+        self.adopt(parameters)
+        with self.seeded(batch.seed) as drawn, UndoneWrites(self._trained) as writes:
+            _, _, unused = self._pieces_and_unused(parameters, batch)
             self.stochastic = drawn()
+        if untrained := writes.written & unused:
+            raise TaskError(
+                f"the model changes its parameter `{min(untrained).removeprefix('model.')}` in the forward pass, and"
+                " does not train it, but it has `requires_grad`",
+                "call `requires_grad_(False)` on it where the model is made",
+            )
         for name, buffer in self.objective.named_buffers():
             if name not in self._buffers and not torch.equal(buffers[name], buffer):
                 raise TaskError(
@@ -223,6 +257,35 @@ class Gradient:
                     "change it in every forward pass in training mode, or keep it outside the module",
                 )
         self._probed = True
+
+    def count(self, parameters: Tensor, batch: Batch, *, keep: bool = False) -> list[float]:
+        """Return the normaliser of each of `loss_weights.terms` for a batch; see `combine_counts`.
+
+        Args:
+            keep: the batch's gradient is computed next, so that its samples should not be read again.
+
+        Raises:
+            TaskError: if the model or its loss raises an exception.
+        """
+        weights, counts, kept = self.loss_weights, list[list[float]](), 0
+        if weights.need_forward:
+            self._prepare(parameters, batch)
+        with self.seeded(batch.seed) if weights.need_forward else nullcontext():  # it may draw its mask
+            for indices, stream in self.divide(batch):
+                x, y = self._take(indices, batch.rand, stream)
+                kept += sum(each.nbytes for each in find_tensors((x, y)))
+                if keep and kept <= _KEPT and not self.data.in_memory and not weights.need_forward:
+                    self._taken[stream] = indices, x, y
+                with report_failure():
+                    counts.append(weights.count(x, y, len(indices), self._loss))
+        return [sum(each) for each in zip(*counts, strict=True)]
+
+    def normalize(self, parameters: Tensor, batches: Sequence[Batch], *, keep: bool = False) -> Normalizers | None:
+        """Return the normalisers of several batches that count as one; None if the loss needs none."""
+        if not self.loss_weights.terms:
+            return None
+        counts = [self.count(parameters, each, keep=keep) for each in batches]
+        return combine_counts(counts, [len(each.indices) for each in batches])
 
     def adopt(self, parameters: Tensor) -> None:
         """Make the module's parameters views of a flat tensor (d,), which is not copied."""
@@ -261,24 +324,65 @@ class Gradient:
         loss, pieces = self._in_pieces(parameters, batch)
         return loss, pieces, self._backward_pass.end_batch(parameters)
 
-    def _in_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
-        """Return the loss, and the gradient as one flat tensor for each place of the layout."""
+    def _prepare(self, parameters: Tensor, batch: Batch) -> None:
+        """Make the module ready for a forward pass in training mode."""
         self.adopt(parameters)
         if self.layout.first_steps:
             self._freeze(int(batch.stream[-1]))
         if not self.objective.training:
             self.objective.resume_training()
-        parts, total, gradients = self._parts(batch), 0.0, list[Tensor]()
+
+    def _in_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
+        """Return the loss, and the gradient as one flat tensor for each place of the layout."""
+        self._prepare(parameters, batch)
+        frozen, whole = self._frozen.read(), batch.normalizers
+        if whole is None and len(self.divide(batch)) > 1:
+            whole = self.loss_weights.assumed or self.normalize(parameters, [batch], keep=True)
+        try:
+            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+        except TaskError:  # the mean over no labels is NaN
+            if whole is not None or (whole := self._without_labels(parameters, batch)) is None:
+                raise
+            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+        if whole is not None and whole.assumed and not is_neutral and batch.normalizers is None:
+            whole = self.normalize(parameters, [batch], keep=True)
+            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+        if whole is not None:
+            self.loss_weights.warn(whole, is_neutral)
+        if (name := self._frozen.find_changed(frozen)) is not None:
+            raise TaskError(
+                f"the model changes its frozen parameter `{name.removeprefix('model.')}` in some steps only, or outside"
+                " the forward pass, so that it would differ between workers",
+                "write to it in every forward pass in training mode, e.g. by `lerp_` with a weight that is mostly 0",
+            )
+        return total, [*gradients, *self._buffer_changes(parameters, batch)]
+
+    def _without_labels(self, parameters: Tensor, batch: Batch) -> Normalizers | None:
+        """Return the normalisers of a batch for which one of them is 0; None for any other batch."""
+        try:
+            whole = self.normalize(parameters, [batch])
+        except TaskError:
+            return None
+        return whole if whole is not None and any(self.loss_weights.are_empty(whole)) else None
+
+    def _accumulate(
+        self, parameters: Tensor, batch: Batch, whole: Normalizers | None
+    ) -> tuple[float, list[Tensor], bool]:
+        """Return the loss and the gradients of a batch, and whether its parts were weighted by their samples only."""
+        if whole is not None:
+            self.adopt(parameters)  # counting may have changed buffers
+        parts, total, gradients, is_neutral = self.divide(batch), 0.0, list[Tensor](), True
         for indices, stream in parts:
             share = len(indices) / len(batch.indices) if len(parts) > 1 else 1.0
             x, y = self._take(indices, batch.rand, stream)
+            weighting = None if whole is None else Weighting(self.loss_weights.terms, y, len(indices), whole)
             try:
-                value, found = self._backward(x, y, share)
+                value, found = self._backward(x, y, share, weighting)
             except TaskError as error:
                 raise _with_sample(error, x, y, indices) from error.__cause__
-            total += value * share
+            total, is_neutral = total + value * share, is_neutral and (weighting is None or weighting.is_neutral)
             gradients = [each + new for each, new in zip(gradients, found, strict=True)] if gradients else found
-        return total, [*gradients, *self._buffer_changes(parameters, batch)]
+        return total, gradients, is_neutral
 
     def _freeze(self, step: int) -> None:
         """Freeze the parameters that are not trained yet in a step, and unfreeze all others, as a script would."""
@@ -286,7 +390,7 @@ class Gradient:
         for parameter, (name, _, _) in zip(self._parameters, self.layout.places, strict=False):
             parameter.requires_grad = name not in frozen
 
-    def _parts(self, batch: Batch) -> list[tuple[Tensor, tuple[str | int, ...]]]:
+    def divide(self, batch: Batch) -> list[tuple[Tensor, tuple[str | int, ...]]]:
         """Return the positions and streams of the parts of a batch whose gradients are accumulated."""
         parts = batch.indices.tensor_split(min(max(self.settings.accumulate, batch.parts), len(batch.indices)) or 1)
         if len(parts) == 1:
@@ -295,10 +399,12 @@ class Gradient:
 
     def expect(self, batch: Batch) -> None:
         """Let the data prepare a batch that will be needed soon."""
-        for indices, stream in self._parts(batch):
+        for indices, stream in self.divide(batch):
             self.data.expect(indices, batch.rand, stream)
 
     def _take(self, indices: Tensor, rand: Rand, stream: tuple[str | int, ...]) -> tuple[Any, Any]:
+        if (kept := self._taken.pop(stream, None)) is not None and torch.equal(kept[0], indices):
+            return kept[1:]
         try:
             return self.data.take(indices, rand, stream)
         except QuorateError:
@@ -306,32 +412,26 @@ class Gradient:
         except Exception as error:
             raise TaskError(f"reading the training data failed: {describe_exception(error)}") from error
 
-    def _backward(self, x: Any, y: Any, share: float) -> tuple[float, list[Tensor]]:
+    def _backward(self, x: Any, y: Any, share: float, weighting: Weighting | None) -> tuple[float, list[Tensor]]:
         """Return the loss of samples, and its gradients, times a share: flat, one for each parameter."""
         if self.settings.precision != "float16":
-            return self._scaled(x, y, share, 1.0)
-        scale, buffers = self.settings.loss_scale, [buffer.clone() for buffer in self.objective.buffers()]
+            return self._scaled(x, y, share, 1.0, weighting)
+        held = [*self.objective.buffers(), *self._buffers.values()]
+        scale, buffers = self.settings.loss_scale, [buffer.clone() for buffer in held]
         while True:
-            value, gradients = self._scaled(x, y, share, scale)
+            value, gradients = self._scaled(x, y, share, scale, weighting)
             if scale < 1 or all(bool(each.isfinite().all()) for each in gradients):
                 return value, gradients
             scale /= 2
-            for buffer, before in zip(self.objective.buffers(), buffers, strict=True):
+            for buffer, before in zip(held, buffers, strict=True):
                 buffer.copy_(before)
 
-    def _scaled(self, x: Any, y: Any, share: float, scale: float) -> tuple[float, list[Tensor]]:
-        try:
-            loss = self._loss(x, y)
-        except QuorateError:
-            raise
-        except Exception as error:
-            problem = f"the model or its loss failed: {describe_exception(error)}"
-            of_classes = "Long" in problem and "Float" in problem
-            raise TaskError(problem, "classes are whole numbers: `y.long()`" if of_classes else None) from error
-        if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.is_floating_point():
-            shape = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else repr(type(loss).__name__)
-            raise TaskError(f"the loss must be a scalar tensor, got {shape}", "end the loss with `.mean()`")
-        value = loss.item()
+    def _scaled(
+        self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
+    ) -> tuple[float, list[Tensor]]:
+        with report_failure():
+            loss = self._loss(x, y, weighting)
+        value = require_scalar(loss).item()
         require_finite(value)
         if not loss.requires_grad:
             raise TaskError(
@@ -348,12 +448,8 @@ class Gradient:
         flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]
         return value, [gradient / scale for gradient in flat] if scale != 1 else flat
 
-    def _loss(self, x: Any, y: Any) -> Any:
-        if self.settings.precision == "float32":
-            return self.objective(x, y)
-        device = self._parameters[0].device.type
-        with torch.autocast(device, getattr(torch, self.settings.precision)):
-            return self.objective(x, y)
+    def _loss(self, x: Any, y: Any, observer: Observer | None = None) -> Any:
+        return _compute_loss(self.objective, self.settings, x, y, observer)
 
     def buffer_factor(self, batch: Batch) -> float:
         """Return the factor of the changes of buffers that a batch causes."""
@@ -368,15 +464,57 @@ class Gradient:
         return changes if factor == 1 else [change * factor for change in changes]
 
 
+@contextmanager
+def report_failure() -> Iterator[None]:
+    """Turn an exception of the model or its loss into a TaskError."""
+    try:
+        yield
+    except QuorateError:
+        raise
+    except Exception as error:
+        problem = f"the model or its loss failed: {describe_exception(error)}"
+        of_classes = "Long" in problem and "Float" in problem
+        raise TaskError(problem, "classes are whole numbers: `y.long()`" if of_classes else None) from error
+
+
+def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
+    arguments = (x, y) if observer is None else (x, y, observer)
+    if settings.precision == "float32":
+        return objective(*arguments)
+    with torch.autocast(next(objective.parameters()).device.type, getattr(torch, settings.precision)):
+        return objective(*arguments)
+
+
+def _observe(
+    objective: Objective,
+    buffers: Mapping[str, Tensor],
+    settings: TrainingSettings,
+    x: Any,
+    y: Any,
+    observer: Observer | None,
+) -> None:
+    """Compute a loss for an observer, and leave the buffers and torch's random state as they are."""
+    before = [each.clone() for each in buffers.values()]
+    if not objective.training:
+        objective.resume_training()
+    try:
+        with seeded(0, next(objective.parameters()).device):
+            _compute_loss(objective, settings, x, y, observer)
+    finally:
+        for buffer, value in zip(buffers.values(), before, strict=True):
+            buffer.copy_(value)
+
+
 def changing_buffers(objective: Objective, data: Data, rand: Rand) -> frozenset[str]:
-    """Return the names of the buffers that a forward pass in training mode changes; the module stays as it is."""
-    before = {name: buffer.clone() for name, buffer in objective.named_buffers()}
-    if not before:
+    """Return the names of the buffers and frozen parameters that a forward pass in training mode changes.
+
+    The module stays as it is.
+    """
+    has_buffers = any(True for _ in objective.buffers())
+    if not has_buffers and not frozen_parameters(objective):
         return frozenset()
-    changed = _trial_pass(objective, data, rand, _TRIAL)
-    if changed is None:  # the error is raised again by the first gradient, with its place
-        return frozenset()
-    return frozenset(name for name, buffer in changed.items() if not torch.equal(before[name], buffer))
+    # If the pass fails, the error is raised again by the first gradient, with its place.
+    return _trial_pass(objective, data, rand, _TRIAL if has_buffers else 2) or frozenset()
 
 
 def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
@@ -390,15 +528,19 @@ def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
     return 2 if fails == [True, False] else 1
 
 
-def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> dict[str, Tensor] | None:
-    """Return the buffers after a forward pass in training mode, or None if it fails; the module stays as it is."""
+def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> frozenset[str] | None:
+    """Return the names of what a forward pass in training mode changes, or None if it fails; it is restored."""
     before = {name: buffer.clone() for name, buffer in objective.named_buffers()}
     device = next((each.device for each in objective.parameters()), "cpu")
+    frozen = frozen_parameters(objective)
     objective.resume_training()
     try:
         with torch.no_grad(), seeded(rand.seed, device):
-            apply(objective.model, data.take(torch.arange(min(len(data), samples)), rand, ("trial",))[0])
-        return {name: buffer.clone() for name, buffer in objective.named_buffers()}
+            x, _ = data.take(torch.arange(min(len(data), samples)), rand, ("trial",))
+            with UndoneWrites(dict(objective.named_parameters())) as writes:
+                apply(objective.model, x)
+        changed = {name for name, buffer in objective.named_buffers() if not torch.equal(before[name], buffer)}
+        return frozenset(changed | (writes.written & frozen.keys()))
     except Exception:
         return None
     finally:
@@ -416,6 +558,14 @@ def _with_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError
         f"sample {int(indices[found[0]])} of the training data, counted from 0, has {found[1]}; {error.problem}",
         "replace missing values, or leave the sample out",
     )
+
+
+def require_scalar(loss: Any) -> Tensor:
+    """Return a loss; raise TaskError if it is not one number."""
+    if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.is_floating_point():
+        shape = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else repr(type(loss).__name__)
+        raise TaskError(f"the loss must be a scalar tensor, got {shape}", "end the loss with `.mean()`")
+    return loss
 
 
 def require_finite(loss: float) -> None:
@@ -458,6 +608,6 @@ def made(model: Callable[[], Any]) -> nn.Module:
 def describe_exception(error: BaseException) -> str:
     """Describe an exception in one line, with the innermost source line outside torch."""
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "/torch/" not in frame.filename]
-    frames = [frame for frame in frames if frame.filename != __file__]
+    frames = [frame for frame in frames if frame.filename not in _PASSING]
     place = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
     return f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}{place}"

@@ -22,7 +22,16 @@ from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
 from quorate.training.activations import Activations, differentiable, of_each
-from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
+from quorate.training.gradient import (
+    Batch,
+    Gradient,
+    TaskError,
+    apply,
+    describe_exception,
+    require_finite,
+    require_scalar,
+)
+from quorate.training.loss_weights import Weighting
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]
 """A module that has parameters of its own, and where the gradient of its output enters; or a parameter of no module."""
@@ -213,7 +222,7 @@ class ModelStage:
             calls = [] if self._calls is None else self._with_parameters(part, self._calls)
             if part != self._last:
                 return ForwardPass(of_each(Tensor.detach, output), output, entered, calls, uses)
-            loss = self._objective.loss(output, y)
+            loss = self._compute_loss(output, y, batch)
             require_finite(loss.item())
             return ForwardPass(loss.detach(), loss / (1 / share) if share != 1 else loss, entered, calls, uses)
         except QuorateError:
@@ -222,6 +231,17 @@ class ModelStage:
             raise TaskError(f"the model or its loss failed: {describe_exception(error)}") from error
         finally:
             self._calls = None
+
+    def _compute_loss(self, output: Any, y: Any, batch: Batch) -> Tensor:
+        """Return the loss of a micro-batch, weighted as a part of the whole batch."""
+        if batch.normalizers is None:
+            return require_scalar(self._objective.loss(output, y))
+        weights = self._training.gradient.loss_weights
+        with (weighting := Weighting(weights.terms, y, batch.size, batch.normalizers)):
+            loss = self._objective.loss(output, y)
+        loss = require_scalar(weighting.finish(loss, output))
+        weights.warn(batch.normalizers, weighting.is_neutral)
+        return loss
 
     def _applied(self, part: int, x: Any, batch: Batch) -> Any:
         """Apply the units of a part; random numbers don't depend on how the model is cut."""

@@ -28,6 +28,7 @@ class RepeatedGradient(Gradient):
     def __init__(self, gradient: Gradient, initial: Tensor) -> None:
         super().__init__(gradient.objective, gradient.layout, gradient.data, gradient.settings)
         self._gradient, self._initial = gradient, initial
+        self.loss_weights = gradient.loss_weights
         self._distinct = max(1, min(_DISTINCT, _KEPT // max(1, gradient.layout.numel)))
         self._known: dict[int, tuple[float, Tensor]] = {}
 
@@ -36,9 +37,15 @@ class RepeatedGradient(Gradient):
         worker = int(batch.stream[1]) % self._distinct
         if worker not in self._known:
             few = batch.indices[:_SAMPLES]
-            self._known[worker] = self._gradient(self._initial, batch._replace(indices=few, size=len(few)))
+            self._known[worker] = self._gradient(
+                self._initial, batch._replace(indices=few, size=len(few), normalizers=None)
+            )
         loss, gradient = self._known[worker]
         return loss, gradient.clone()
+
+    def count(self, parameters: Tensor, batch: Batch, *, keep: bool = False) -> list[float]:
+        """Return the number of samples for each term, without reading them."""
+        return [float(batch.size)] * len(self.loss_weights.terms)
 
     def adopt(self, parameters: Tensor) -> None:
         """Let the task's gradient adopt parameters: it knows which ones its module has."""

@@ -21,6 +21,7 @@ from quorate.tasks import Data
 from quorate.tasks.partitions.iid import iid
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import Batch, Gradient
+from quorate.training.loss_weights import Normalizers
 
 
 class ReplicatedBatches:
@@ -42,6 +43,7 @@ class ReplicatedBatches:
         self._shares = DataShards(Data(data.x[:samples], data.y[:samples], None, data.sampling_weights), iid, 1, rand)
         self._cached_at: tuple[Tensor | None, str | int] = None, -1
         self._cache: dict[tuple[str | int, ...], tuple[float, Tensor]] = {}
+        self._normalizers: Normalizers | None = None
         self._mean: tuple[Sequence[Tensor], Tensor] | None = None
 
     def batches(self, step: int, n: int, size: int | Literal["full"]) -> list[Batch]:
@@ -76,6 +78,8 @@ class ReplicatedBatches:
         if self._cached_at[0] is not parameters or self._cached_at[1] != step:
             self._cached_at = parameters, step
             self._cache.clear()
+            self._normalizers = self._gradient.normalize(parameters, batches)
+        batch = batch._replace(normalizers=self._normalizers)
         if batch.stream not in self._cache:
             self._cache[batch.stream] = _weighted(self._gradient(parameters, batch), batches, number)
         return self._cache[batch.stream]
@@ -113,6 +117,7 @@ class ReplicatedBatches:
     ) -> tuple[float, Tensor]:
         """Return loss and gradient (d,) of a batch whose samples are replaced by as many others; see `gradient`."""
         gradient, batch = self._gradient, batches[number]
+        batch = batch._replace(normalizers=gradient.normalize(parameters, batches))
         data, gradient.data = gradient.data, samples
         try:
             result = gradient(parameters, batch._replace(indices=torch.arange(batch.size)))

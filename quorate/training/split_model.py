@@ -9,6 +9,7 @@ import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -123,7 +124,7 @@ class ModelPart:
         """Return copies of the buffers that training changes, by name, in their own dtypes."""
         found = dict[str, Tensor]()
         for name, view in self.layout.buffer_views(parameters).items():
-            found[name] = torch.empty_like(self.gradient.objective.get_buffer(name))
+            found[name] = torch.empty_like(attrgetter(name)(self.gradient.objective))
             copy_to_buffer(found[name], view)
         return found
 

@@ -32,6 +32,7 @@ from quorate.training.gradient import (
     made,
     smallest_batch,
 )
+from quorate.training.loss_weights import LossWeights, Normalizers, combine_counts
 from quorate.training.replicated_batches import ReplicatedBatches
 from quorate.training.unfreezing import first_steps
 
@@ -59,6 +60,8 @@ class Training:
     """Whether a user's own loop computes gradients and updates, so that a program can't try them."""
     old_rules = False
     """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
+    _counted: tuple[Any, Any, Any, Normalizers] | None = None
+    _mean_batch: tuple[Any, Any, float] | None = None
 
     def __init__(
         self, task: Task, partition: Partition, size: int, rand: Rand, device: torch.device | str = "cpu"
@@ -184,9 +187,46 @@ class Training:
         return self._batch_of(rank, step, size)
 
     def _batch_of(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
-        samples = self._sizes[rank]
-        count = samples if size == "full" else min(size, samples)
-        return Batch(self._shares.indices(rank, step, size), count, ("forward", rank, step), self.rand)
+        return Batch(
+            self._shares.indices(rank, step, size), self._batch_size(rank, size), ("forward", rank, step), self.rand
+        )
+
+    @property
+    def joins_batches(self) -> bool:
+        """Whether the batches of several workers in a step count as one batch."""
+        return self.size > 1 and self.task.training.objective == "samples"
+
+    @cached_property
+    def loss_weights(self) -> LossWeights:
+        """The terms of the loss that need weights where a batch is divided, found at the initial parameters."""
+        self.gradient.adopt(self._initial)
+        return self.gradient.loss_weights
+
+    def count(self, parameters: Tensor, batch: Batch, keep: bool = True) -> list[float]:
+        """Return the normaliser of each term of the loss for a batch; see `Gradient.count`."""
+        return self.gradient.count(parameters, batch, keep=keep)
+
+    def count_step(self, parameters: Tensor, step: int, size: int | Literal["full"], parts: int = 1) -> Normalizers:
+        """Return the normalisers of the batches of all workers in a step; a simulation counts them once."""
+        key, at = (step, size, parts), parameters if self.loss_weights.need_forward else None
+        last = self._counted
+        if last is None or last[0] != key or last[1] is not at or last[2] is not self._sizes:
+            batches = [self._batch_of(rank, step, size)._replace(parts=parts) for rank in range(self.size)]
+            counts = [self.count(parameters, each, False) for each in batches]
+            whole = combine_counts(counts, [each.size for each in batches], self.weights or [1 / self.size] * self.size)
+            last = self._counted = key, at, self._sizes, whole
+        return last[3]
+
+    def mean_batch(self, size: int | Literal["full"]) -> float:
+        """Return the mean number of samples in the workers' batches."""
+        last = self._mean_batch
+        if last is None or last[0] != size or last[1] is not self._sizes:
+            total = sum(self._batch_size(rank, size) for rank in range(self.size))
+            last = self._mean_batch = size, self._sizes, total / self.size
+        return last[2]
+
+    def _batch_size(self, rank: int, size: int | Literal["full"]) -> int:
+        return self._sizes[rank] if size == "full" else min(size, self._sizes[rank])
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
         """Return a worker's batch of a step, counted from 0, where batches of workers have unequal sizes.

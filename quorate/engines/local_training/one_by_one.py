@@ -47,6 +47,8 @@ class OneByOne:
 
 
 def _unpickled(files: OwnFiles, objective: Objective, *rest: Any) -> OneByOne:
-    for buffer in objective.buffers():
+    placed = {name for name, _, _ in rest[0].places}
+    changing = [each for name, each in objective.named_parameters() if name in placed and not each.requires_grad]
+    for buffer in (*objective.buffers(), *changing):
         buffer.data = buffer.data.clone()  # their memory is shared by all processes, and training writes to them
     return OneByOne(Gradient(objective, *rest))

@@ -86,6 +86,8 @@ class Batching:
 
         gradient.probe(*requests[0])
         reason = gradient.sequential
+        if reason is None and any(batch.normalizers is not None for _, batch in requests):
+            reason = "the loss is not a mean over the samples"
         if reason is None and gradient.layout.numel > _MOST_PARAMETERS:
             reason = f"the model has more than {_MOST_PARAMETERS:,} parameters"
         if reason is None:

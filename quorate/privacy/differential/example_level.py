@@ -3,6 +3,7 @@
 This protects each example of a client, while noise on updates protects the client as a whole. The accountant assumes
 that examples are drawn by Poisson sampling, so `poisson_batches` draws them so, instead of shuffling them.
 Each example is read, collated and passed through model and loss by itself, so that it can't change another's gradient.
+For class weights and ignored labels, see `quorate.privacy.differential.example_loss`.
 
 Source: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep learning with differential privacy", CCS 2016,
 algorithm 1.
@@ -20,14 +21,16 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
-from torch.func import functional_call, grad_and_value, vmap
+from torch.func import functional_call, grad, vmap
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.global_generators import seeded
 from quorate.core.prng import Rand
+from quorate.privacy.differential.example_loss import ExampleLoss
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
-from quorate.tasks import Data
+from quorate.tasks import Data, own_loss
+from quorate.tasks.normalizer import compute_normalizer
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
@@ -163,7 +166,7 @@ class PrivateGradient:
     def _of_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
         """Return loss and gradient of the examples of one step, which are given in several batches."""
         total, losses, given = torch.zeros_like(parameters), 0.0, parameters.clone()
-        objective, count = self.gradient.objective, sum(len(y) for _, y in groups)
+        objective, count = self.gradient.objective, 0.0
         if objective.no_peek is not None:
             raise RecipeError(
                 "distance correlation compares the samples of a batch, but the gradient of each example is clipped by"
@@ -174,11 +177,15 @@ class PrivateGradient:
             piece = max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
             for start in range(0, len(y), piece):
                 places = slice(start, start + piece)
-                gradients, values = self._per_example(given, _part(x, places), y[places])
+                gradients, summaries = self._per_example(given, _part(x, places), y[places])
+                if getattr(objective.loss, "normalizer", None) is not None:  # without labels, its loss may be NaN
+                    empty = [not compute_normalizer(objective.loss, each) for each in y[places].split(1)]
+                    gradients[empty], summaries[empty] = 0.0, 0.0
+                values, weights, limits = summaries.unbind(1)
                 norms = torch.linalg.vector_norm(gradients, dim=1)
-                factors = (self.clip_norm / norms.clamp(min=1e-30)).clamp(max=1.0)
+                factors = (self.clip_norm * limits.to(norms.dtype) / norms.clamp(min=1e-30)).clamp(max=1.0)
                 total += factors @ gradients
-                losses += float(values.sum())
+                losses, count = losses + float(values.contiguous().sum()), count + float(weights.double().sum())
         require_finite(losses)
         if not torch.equal(given.view(torch.uint8), parameters.contiguous().view(torch.uint8)):
             raise RecipeError(
@@ -211,17 +218,22 @@ class PrivateGradient:
         return _bytes[objective]
 
     def _per_example(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the gradients (b, d) and losses (b,) of examples."""
+        """Return the gradients (b, d) of examples, and (b, 3) of `ExampleLoss.summarize`."""
         objective, layout = self.gradient.objective, self.gradient.layout
         if not objective.training:
             objective.resume_training()
         loss = Objective(objective.model, objective.loss, 0.0)
 
-        def one(flat: Tensor, x: Any, y: Tensor) -> Tensor:
-            single = _part(x, None), y.unsqueeze(0)
-            return functional_call(loss, layout.views(flat), single)  # type: ignore[no-any-return]
+        labels = y[0].numel()
+        counted = compute_normalizer(own_loss, torch.zeros_like(y[:1]), objective.model)
+        unused = labels - int(counted) if objective.loss is own_loss and counted is not None else 0
 
-        of_one = grad_and_value(one)
+        def one(flat: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
+            observer = ExampleLoss(unused, labels)
+            value = functional_call(loss, layout.views(flat), (_part(x, None), y.unsqueeze(0), observer))
+            return value, observer.summarize(value)
+
+        of_one = grad(one, has_aux=True)
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # attention takes examples one by one

@@ -1,0 +1,45 @@
+"""A note for runs that can't weight their workers by the normaliser of the loss."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from quorate.programs._whole_batch import averages
+from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.runs.recipe.recipe import Recipe
+    from quorate.training.prepared import PreparedTask
+
+_ALWAYS = ("coded_sgd", "reactive_sgd")
+_WITH_MEAN = ("synchronous_sgd", "sharded_sgd", "pipeline", "parameter_server")
+
+
+def joins_batches(recipe: Recipe) -> bool:
+    """Return whether a recipe's program computes the gradient of all workers' batches as that of one batch."""
+    name, settings = recipe.tables["program"]["name"], recipe.program.keywords
+    is_synchronous = not settings.get("staleness") and settings.get("local_steps", 1) == 1
+    return name in _ALWAYS or (name in _WITH_MEAN and is_synchronous and averages(recipe.exchange))
+
+
+def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:
+    """Return a sentence on how workers are weighted, if that differs from a plain loop on all their samples.
+
+    Raises:
+        RecipeError: if the loss can't be computed by a divided model.
+    """
+    if not isinstance(training, Training) or not training.joins_batches or training.task.train.absent:
+        return []
+    if recipe.privacy.example_clip_norm is not None or not training.loss_weights.vary or joins_batches(recipe):
+        return []
+    name = recipe.tables["program"]["name"]
+    if all(each.is_sum for each in training.loss_weights.terms):
+        what, how = "is a sum over the samples", "averages the workers' sums"
+    else:
+        what = "is divided by a number of labels or a sum of weights"
+        how = "lets each worker divide by its own, and weights workers by their samples"
+    where = ", where it chooses `local_sgd`," if name == "auto" else ""
+    return [
+        f"the loss {what}: `{name}`{where} {how}; `synchronous_sgd` with the aggregator `mean` computes the gradient of"
+        " all samples of a step as one batch"
+    ]

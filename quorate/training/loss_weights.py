@@ -1,0 +1,291 @@
+"""Weights with which the losses of the parts of a batch add up to the loss of the whole batch.
+
+Parts, micro-batches and workers are averaged by their numbers of samples. A term that is divided by something else, as
+by its labels that are not ignored, is therefore multiplied by
+
+    (its normaliser in the part / samples of the part) / (its normaliser in the batch / samples of the batch).
+
+A sum is multiplied by (samples of the batch / samples of the part). Where the normaliser is proportional to the number
+of samples, nothing is counted, multiplied or sent.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import cached_property
+from math import isclose
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
+
+from quorate.core.errors import QuorateWarning
+from quorate.core.prng import Rand
+from quorate.tasks import Data
+from quorate.training.call_mode import find_tensors
+from quorate.training.loss_terms import Term, Trial, known_terms, observed_terms
+from quorate.training.reductions import Reduction, ReductionMode, zero_of
+
+_TRIALS = ((0.0, 0.5), (0.25, 0.75, 0.999))  # places in the data of the samples of the two trial batches
+_SMALL = 1 << 10  # entries of the tensors that a trial keeps for its backward pass, which covers only scalars
+_FEWEST_READ, _MOST_READ, _READ_ENTRIES = 16, 1 << 10, 1 << 21  # of samples that are not in memory
+
+
+class Normalizers(NamedTuple):
+    """What a part of a batch must know of the whole batch.
+
+    Args:
+        per_sample: the normaliser of each term over the number of samples.
+        samples: of the whole batch.
+        assumed: they were not counted, since all samples that were tried have the same.
+    """
+
+    per_sample: tuple[float, ...]
+    samples: int
+    assumed: bool = False
+
+
+def combine_counts(
+    counts: Sequence[Sequence[float]], sizes: Sequence[int], weights: Sequence[float] | None = None
+) -> Normalizers:
+    """Return the normalisers of a batch from the counts of its parts.
+
+    Args:
+        counts: of each part, the normaliser of each term.
+        sizes: of each part, its number of samples.
+        weights: of the parts in the average of their gradients; None: their shares of the samples.
+    """
+    shares = [size / sum(sizes) for size in sizes] if weights is None else weights
+    per_sample = tuple(
+        sum(share * count / size for share, count, size in zip(shares, of_term, sizes, strict=True) if size)
+        for of_term in zip(*counts, strict=True)
+    )
+    return Normalizers(per_sample, sum(sizes))
+
+
+class Observer(Protocol):
+    """A context around the computation of a loss, which then passes through `finish`."""
+
+    def __enter__(self) -> object:
+        """Begin the forward pass."""
+
+    def __exit__(self, *details: object) -> None:
+        """End the forward pass."""
+
+    def finish(self, loss: Any, output: Any) -> Any:
+        """Return the loss to continue with, given the model's output."""
+
+
+Forward = Callable[[Any, Any, Observer | None], Any]
+"""Computes the loss of inputs and targets under an observer."""
+
+
+class Weighting(ReductionMode):
+    """An observer that weights the terms of the loss of one part of a batch.
+
+    Args:
+        y: the part's targets.
+        samples: its number of samples.
+        whole: of the batch; None: the terms are only counted.
+    """
+
+    def __init__(self, terms: Sequence[Term], y: Any, samples: int, whole: Normalizers | None) -> None:
+        super().__init__()
+        self._terms, self._samples, self._whole = terms, samples, whole
+        self._numbers = {term.site: number for number, term in enumerate(terms)}
+        self.counts = [0.0 if term.count is None else term.count(y) or 0.0 for term in terms]
+        """The normaliser of each term; some are known only after the forward pass."""
+        self.is_neutral = True
+        """Whether all weights so far are 1."""
+
+    def __enter__(self) -> Any:
+        """Observe the forward pass, unless the loss is weighted as a whole."""
+        self._calls.clear()
+        return self if None in self._numbers else super().__enter__()
+
+    def __exit__(self, *details: object) -> None:
+        """End the forward pass."""
+        if None not in self._numbers:
+            super().__exit__(*details)
+
+    def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
+        """Weight a reduction that is a term."""
+        number = self._numbers.get(reduction.site)
+        if number is None:
+            return value
+        self.counts[number] = reduction.count
+        return self._weigh(number, value)
+
+    def finish(self, loss: Any, output: Any) -> Any:
+        """Weight a loss that is one term."""
+        if None not in self._numbers or not isinstance(loss, Tensor) or loss.dim():
+            return loss
+        if not self._terms[0].is_sum and not self.counts[0]:  # the loss is NaN
+            zeros = [zero_of(each) for each in find_tensors(output) if each.requires_grad and each.dim()]
+            loss = sum(zeros[1:], zeros[0]) if zeros else torch.zeros_like(loss, requires_grad=True)
+        return self._weigh(0, loss)
+
+    def _weigh(self, number: int, value: Tensor) -> Tensor:
+        if self._whole is None:
+            return value
+        if self._terms[number].is_sum:
+            weight = self._whole.samples / self._samples
+        else:
+            per_sample = self._whole.per_sample[number]
+            weight = self.counts[number] / self._samples / per_sample if per_sample else 0.0
+        if isclose(weight, 1.0, rel_tol=1e-12):
+            return value
+        self.is_neutral = False
+        return value * weight
+
+
+class LossWeights:
+    """The terms of a task's loss that need weights on its training data; they are found when first needed.
+
+    All workers find the same ones, since each has the same data and model.
+
+    Args:
+        forward: it leaves no trace in the model or in torch's random state.
+    """
+
+    def __init__(self, loss: Callable[..., Any], forward: Forward, data: Data) -> None:
+        self._loss, self._forward, self._data = loss, forward, data
+        self._warnings = set[str]()
+
+    @cached_property
+    def terms(self) -> Sequence[Term]:
+        """The terms whose normaliser may not be proportional to the number of samples."""
+        found = known_terms(self._loss)
+        found = self._observe() if found is None else found
+        if self._data.in_memory:
+            return [each for each in found if each.is_sum or each.varies or self._has_label(each.ignored)]
+        return [
+            each
+            for each in found
+            if each.is_sum or each.varies or each.count is not None or self._differs(_shapes) or self._ignores(each)
+        ]
+
+    @cached_property
+    def assumed(self) -> Normalizers | None:
+        """The normalisers of any batch of samples that are read one by one, if all that were tried have the same."""
+        terms = self.terms
+        if self._data.in_memory or not terms or not self._read or any(e.varies or e.count is None for e in terms):
+            return None
+
+        def count(_: Any, y: Any) -> tuple[float, ...]:
+            return tuple(Weighting(terms, y, 1, None).counts)
+
+        first = count(*self._read[0])
+        return None if self._differs(count) or not all(first) else Normalizers(first, 0, assumed=True)
+
+    @property
+    def vary(self) -> bool:
+        """Whether the parts of a batch must be counted."""
+        return bool(self.terms) and self.assumed is None
+
+    @property
+    def need_forward(self) -> bool:
+        """Whether counting takes a forward pass."""
+        return any(each.count is None and not each.is_sum for each in self.terms)
+
+    def count(self, x: Any, y: Any, samples: int, forward: Forward | None = None) -> list[float]:
+        """Return the normaliser of each term for some samples.
+
+        Args:
+            forward: in place of that of the trials.
+        """
+        weighting = Weighting(self.terms, y, samples, None)
+        if self.need_forward:
+            with torch.enable_grad():  # a term is recognised by its gradient
+                (forward or self._forward)(x, y, weighting)
+        return weighting.counts
+
+    def are_empty(self, whole: Normalizers) -> list[bool]:
+        """Return for each term whether it is a mean over nothing in a batch."""
+        return [not (term.is_sum or each) for term, each in zip(self.terms, whole.per_sample, strict=True)]
+
+    def warn(self, whole: Normalizers, is_neutral: bool) -> None:
+        """Warn, once, of a batch without any label, and of one that contradicts the assumed normalisers.
+
+        Args:
+            is_neutral: whether all weights of a part of the batch were 1.
+        """
+        text = None
+        if whole.assumed and not is_neutral:
+            text = (
+                "some samples have another number of labels than all that were tried before the run, so that the"
+                " gradients of their steps are slightly too small or too large; to have the labels counted in every"
+                " step, give the loss the attribute `normalizer`, a function from the targets to that number"
+            )
+        elif all(self.are_empty(whole)):
+            text = "all labels of a batch are ignored: its loss and gradient count as 0, where PyTorch's loss is NaN"
+        if text is not None and text not in self._warnings:
+            self._warnings.add(text)
+            warnings.warn(QuorateWarning(text), stacklevel=2)
+
+    def _observe(self) -> list[Term]:
+        """Return the terms that two trials show; none if these fail, which the first gradient then reports."""
+        for saves_memory in (True, False):  # a model may compute gradients in its forward pass
+            try:
+                return observed_terms(*(self._try(places, saves_memory) for places in _TRIALS))
+            except Exception:
+                continue
+        return []
+
+    def _try(self, places: Sequence[float], saves_memory: bool) -> Trial:
+        indices = torch.tensor([int(place * len(self._data)) for place in places])
+        x, y = self._data.take(indices, Rand(0), ("trial",))
+        trial = Trial(x, y, len(places))
+        with torch.enable_grad(), saved_tensors_hooks(_keep_small, _restore) if saves_memory else nullcontext():
+            self._forward(x, y, trial)
+        return trial
+
+    def _has_label(self, label: int | None) -> bool:
+        return label is not None and _holds(self._data.y, label)
+
+    def _ignores(self, term: Term) -> bool:
+        return term.ignored is not None and any(_holds(y, term.ignored) for _, y in self._read)
+
+    def _differs(self, measure: Callable[[Any, Any], object]) -> bool:
+        """Return whether the samples that were read differ in a function of their input shapes and targets."""
+        return len({measure(*each) for each in self._read}) != 1
+
+    @cached_property
+    def _read(self) -> list[tuple[Any, Any]]:
+        """The shapes of the inputs, and the targets, of all samples of a small data set, or some of a large one."""
+        order = torch.randperm(len(self._data), generator=Rand(0).fold("normalizers").generator())[:_MOST_READ]
+        found, entries = list[tuple[Any, Any]](), 0
+        for indices in order.split(1):
+            try:
+                x, y = self._data.take(indices, Rand(0), ("trial",))
+            except Exception:  # the step that needs this sample reports it
+                continue
+            found.append((tuple(each.shape for each in find_tensors(x)), y))
+            entries += sum(each.numel() for each in find_tensors((x, y)))
+            if entries > _READ_ENTRIES and len(found) >= _FEWEST_READ:
+                break
+        return found
+
+
+def _shapes(of_inputs: Any, y: Any) -> object:
+    return of_inputs, tuple(each.shape for each in find_tensors(y))
+
+
+def _holds(y: Any, label: int) -> bool:
+    """Return whether targets hold a label; those of a small integer type can't hold all."""
+    return any(
+        bool((each.long() == label).any() if each.itemsize < 2 else (each == label).any()) for each in find_tensors(y)
+    )
+
+
+def _keep_small(tensor: Tensor) -> Any:
+    return tensor.detach() if tensor.numel() <= _SMALL else None
+
+
+def _restore(kept: Tensor | None) -> Tensor:
+    if kept is None:
+        raise LookupError("a trial has not kept this tensor")
+    return kept
