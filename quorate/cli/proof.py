@@ -292,6 +292,9 @@ def verify(
         for line in verdict_lines(commitment, verdict):
             out_console.print(line, markup=False)
     if not verdict.accepted:
+        explain = getattr(procedure, "explain_rejection", None)
+        if not as_json and explain is not None and (reason := explain(commitment.job.rand)) is not None:
+            out_console.print(reason, markup=False)
         raise typer.Exit(1)
 
 

@@ -159,7 +159,10 @@ class LossWeights:
     def terms(self) -> Sequence[Term]:
         """The terms whose normaliser may not be proportional to the number of samples."""
         found = known_terms(self._loss)
-        found = self._observe() if found is None else found
+        if found is None:
+            found = self._observe()
+        elif found and found[0].ignored is not None and found[0].varies and self._has_probabilities():
+            found = [Term(None, count=found[0].count)]  # their class weights are not in the normaliser
         if self._data.in_memory:
             return [each for each in found if each.is_sum or each.varies or self._has_label(each.ignored)]
         return [
@@ -242,6 +245,10 @@ class LossWeights:
         with torch.enable_grad(), saved_tensors_hooks(_keep_small, _restore) if saves_memory else nullcontext():
             self._forward(x, y, trial)
         return trial
+
+    def _has_probabilities(self) -> bool:
+        y = self._data.y if self._data.in_memory else [each for _, each in self._read]
+        return all(each.is_floating_point() for each in find_tensors(y))
 
     def _has_label(self, label: int | None) -> bool:
         return label is not None and _holds(self._data.y, label)

@@ -93,6 +93,7 @@ class Training:
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
+        self._of_task = self.gradient  # which a simulation of times replaces
 
     def _model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
@@ -199,8 +200,8 @@ class Training:
     @cached_property
     def loss_weights(self) -> LossWeights:
         """The terms of the loss that need weights where a batch is divided, found at the initial parameters."""
-        self.gradient.adopt(self._initial)
-        return self.gradient.loss_weights
+        self._of_task.adopt(self._initial)
+        return self._of_task.loss_weights
 
     def count(self, parameters: Tensor, batch: Batch, keep: bool = True) -> list[float]:
         """Return the normaliser of each term of the loss for a batch; see `Gradient.count`."""

@@ -88,7 +88,7 @@ def test_a_simulation_computes_the_gradient_of_each_batch_once():
         calls.append(batch.stream)
         return take(parameters, batch)
 
-    counted.data = take.data
+    counted.data, counted.normalize = take.data, take.normalize
     made.gradient = counted
     run(made=made)
     assert sorted(calls) == [("forward", number, step) for number in range(9) for step in range(STEPS)]

@@ -29,6 +29,7 @@ from quorate.runs import workloads
 from quorate.runs.engines.simulator import play
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
+from quorate.training.frozen_state import frozen_parameters
 from quorate.training.sync_periods import stateful
 from quorate.training.training import Training
 
@@ -127,6 +128,18 @@ class RecipeProcedure:
         # These programs declare the same settings in all versions, but now weight workers by their samples.
         weighted = self._recipe.tables["program"]["name"] in ("gossip", "push_sum") and old.declared == job.declared
         return [self, old] if weighted and self.training(job.rand).replica_weights is not None else [self]
+
+    def explain_rejection(self, rand: Rand) -> str | None:
+        """Return why an honest proof of an earlier version would be rejected for this training; None if it wouldn't."""
+        training = self.training(rand)
+        frozen = frozen_parameters(training.gradient.objective)
+        if any(name in frozen for name, _, _ in training.layout.places[len(training.layout.parameters.places) :]):
+            what = "did not store frozen parameters that the model changes"
+        elif training.loss_weights.vary:
+            what = "weighted this loss by the number of samples, and not by its normaliser"
+        else:
+            return None
+        return f"Versions up to 0.3 {what}: verify a proof of such a version with that version."
 
     def training(self, rand: Rand) -> Training:
         """Return the prepared task with a proof's random stream."""
