@@ -7,13 +7,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import RecipeError, RunError
 from quorate.core.prng import Rand
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.divided_training import DividedTraining
-from quorate.training.gradient import TaskError
 from quorate.training.optimizer import Optimizer
 from tests.tiny import train, training
 
@@ -68,12 +67,12 @@ def test_a_teacher_is_that_of_a_plain_loop(name):
 
 
 def test_a_teacher_that_changes_in_later_steps_only_is_refused():
-    with pytest.raises(TaskError, match="frozen parameter `teacher` in some steps only"):
+    with pytest.raises(RunError, match="frozen parameter `teacher` in some steps only"):
         descend(training(task_of(WRITES["data"], first=10)))
 
 
 def test_a_teacher_that_is_not_frozen_is_refused():
-    with pytest.raises(TaskError, match=r"parameter `teacher` .* `requires_grad`"):
+    with pytest.raises(RunError, match=r"parameter `teacher` .* `requires_grad`"):
         descend(training(task_of(WRITES["data"], frozen=False)))
 
 
