@@ -11,16 +11,19 @@ section 4 (mean, worst and best tenth, variance).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
+from quorate.tasks.normalizer import compute_normalizer
 from quorate.training.evaluation import output_of, outputs_on
+from quorate.training.gradient import TaskError
+from quorate.training.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
 
 How = Literal["held out", "keys", "labels", "all"]
@@ -78,7 +81,10 @@ class ClientEvaluator:
         """Of the measure."""
         self.rises = self.name == "accuracy"
         """Whether more of it is better."""
-        self._measure: Callable[[Tensor, Tensor], float] = task.metrics[self.name] if self.rises else self._loss
+        self._measure: Callable[[Tensor, Tensor], Any] = task.metrics[self.name] if self.rises else task.loss
+        if not self.rises and task.tokens and "perplexity" in task.metrics:
+            # The targets weigh tokens for a whole data set; a part of it has its own number of tokens.
+            self._measure = lambda output, y: math.log(task.metrics["perplexity"](output, y))
         self._keys = _Keys(task.train, task.test)
         self._classes, self._of_train, self._of_test = _classes(task.train, task.test)
         self._tested = torch.bincount(self._of_test, minlength=self._classes) > 0 if self._classes else None
@@ -120,7 +126,7 @@ class ClientEvaluator:
             seen = training.outputs(parameters, training.train.x[positions]), training.task.train.y[positions]
             pieces = iter(zip(*(part.split([len(each) for each in held]) for part in seen), strict=True))
         outputs = training.outputs(parameters, test.x) if len(held) < len(owns) else test.y[:0]
-        by_class: Tensor | None = None
+        by_class: list[float | None] | None = None
         whole: float | None = None
         found: list[float | None] = []
         for own in owns:
@@ -129,8 +135,7 @@ class ClientEvaluator:
                 found.append(self._of(output, y))
             elif own.how == "labels" and own.shares is not None:
                 by_class = self._by_class(outputs) if by_class is None else by_class
-                value = float(own.shares @ by_class)
-                found.append(value if math.isfinite(value) else None)
+                found.append(_weigh_classes(own.shares, by_class))
             elif own.how == "all":
                 whole = self._of(outputs, test.y) if whole is None else whole
                 found.append(whole)
@@ -151,7 +156,7 @@ class ClientEvaluator:
         The model is applied to common test data once.
         """
         task, found = self._training.task, list[float | None]()
-        by_class: list[float] | None = None
+        by_class: list[float | None] | None = None
         whole: float | None = None
         for own in owns:
             if own.how == "held out":
@@ -159,9 +164,8 @@ class ClientEvaluator:
             elif own.how == "labels" and own.shares is not None:
                 if by_class is None:
                     classes = [(self._of_test == number).nonzero()[:, 0] for number in range(self._classes)]
-                    by_class = [self._on(parameters, task.test, positions) or 0.0 for positions in classes]
-                value = float(own.shares @ torch.tensor(by_class, dtype=torch.float64))
-                found.append(value if math.isfinite(value) else None)
+                    by_class = [self._on(parameters, task.test, positions) for positions in classes]
+                found.append(_weigh_classes(own.shares, by_class))
             elif own.how == "all":
                 whole = self._on(parameters, task.test, own.positions) if whole is None else whole
                 found.append(whole)
@@ -171,30 +175,36 @@ class ClientEvaluator:
 
     def _on(self, parameters: Tensor, data: Data, positions: Tensor) -> float | None:
         """Evaluate a model on some samples; None if there are none."""
-        training, total = self._training, 0.0
-        parts = positions.split(min(_READ, training.evaluation_batch)) if len(positions) else ()
-        batches = (data.take(part, Rand(0), ("evaluation",)) for part in parts)
+        if not len(positions):
+            return None
+        training = self._training
+        parts = positions.split(min(_READ, training.evaluation_batch))
+        batches = (batch for part in parts for batch in data.take_for_evaluation(part))
         training.gradient.adopt(parameters)
-        for output, y in outputs_on(training.gradient.objective, batches, parameters.device):
-            total += float(self._measure(output, y.cpu())) * (len(y) / len(positions))
-        return total if len(positions) else None
+        pieces = outputs_on(training.gradient.objective, ((x, y.cpu()) for x, y in batches), parameters.device)
+        name = self.name if self.rises else LOSS
+        values, problems = measure_pieces({name: self._measure}, pieces, data)
+        if problems:
+            raise TaskError(f"the evaluation on a client's test data failed: {problems[name]}")
+        targets = (y for part in parts for _, y in data.take_for_evaluation(part))
+        return None if math.isnan(values[name]) and self._has_no_labels(targets) else values[name]
 
     def _of(self, output: Tensor, y: Tensor) -> float | None:
-        return float(self._measure(output, y)) if len(y) else None
+        """Return the measure of some samples; None if there are none, or none of their labels counts."""
+        if not len(y):
+            return None
+        value = float(self._measure(output, y))
+        return None if math.isnan(value) and self._has_no_labels([y]) else value
 
-    def _by_class(self, outputs: Tensor) -> Tensor:
-        """Return the measure on the test samples of each class, (classes,); 0 for a class without any."""
+    def _has_no_labels(self, targets: Iterable[Tensor]) -> bool:
+        """Return whether a measure is NaN because all labels are ignored, and not because the model has diverged."""
+        model = self._training.gradient.objective.model
+        return self.rises or all(compute_normalizer(self._training.task.loss, y, model) == 0 for y in targets)
+
+    def _by_class(self, outputs: Tensor) -> list[float | None]:
+        """Return the measure on the test samples of each class; None for a class without any that count."""
         y = self._training.task.test.y
-        return torch.tensor(
-            [
-                self._of(outputs[chosen], y[chosen]) or 0.0
-                for chosen in (self._of_test == c for c in range(self._classes))
-            ],
-            dtype=torch.float64,
-        )
-
-    def _loss(self, output: Tensor, y: Tensor) -> float:
-        return float(self._training.task.loss(output, y))
+        return [self._of(outputs[chosen], y[chosen]) for chosen in (self._of_test == c for c in range(self._classes))]
 
     def labels(self, shard: Tensor) -> list[int] | None:
         """Return the number of training samples of each class that a client has; None if there are no classes."""
@@ -202,6 +212,15 @@ class ClientEvaluator:
             return None
         counts: list[int] = torch.bincount(self._of_train[shard], minlength=self._classes).tolist()
         return counts
+
+
+def _weigh_classes(shares: Tensor, by_class: Sequence[float | None]) -> float | None:
+    """Return the mean of the classes' measures, weighted by shares (classes,); an ignored label is no class."""
+    is_known = torch.tensor([each is not None for each in by_class])
+    if shares[~is_known].any():
+        shares = shares * is_known / shares[is_known].sum()
+    value = float(shares @ torch.tensor([each or 0.0 for each in by_class], dtype=torch.float64))
+    return value if math.isfinite(value) else None
 
 
 class _Keys:

@@ -8,7 +8,7 @@ that of the first.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from math import ceil
+from itertools import islice
 from typing import Any
 
 import torch
@@ -147,9 +147,9 @@ class ShardedModel:
         """
         node, test, found = self._node, self._training.task.test, dict[int, Tensor]()
         targets, last = list[Any](), len(self.parts) - 1
-        batches, count = iter(test.batches(_TEST_BATCH)), ceil(len(test) / _TEST_BATCH)
-        for first in range(0, count, node.size):
-            taken = [next(batches) for _ in range(min(node.size, count - first))]
+        batches = iter(test.batches(_TEST_BATCH) if len(test) else ())  # they may be smaller than that
+        while taken := list(islice(batches, node.size)):
+            first = len(targets)
             targets += [y for _, y in taken]
             x = taken[node.rank][0] if node.rank < len(taken) else None
             for number in range(last + 1):

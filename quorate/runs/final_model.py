@@ -14,8 +14,9 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from importlib.util import find_spec
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from safetensors import SafetensorError
@@ -33,6 +34,7 @@ from quorate.tasks import Data, Task, class_dimension, logits
 from quorate.tasks.data.absent import without_data
 from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.gradient import Objective
+from quorate.training.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
 
 
@@ -254,7 +256,7 @@ class Predictions(NamedTuple):
     Args:
         predictions: for some samples each, (n, ...).
         outputs: the model's, of the same samples; nothing if they are not kept.
-        measures: loss and metrics, as means over the samples; nothing without targets.
+        measures: loss and metrics of all samples; nothing without targets.
     """
 
     predictions: list[Tensor]
@@ -277,18 +279,26 @@ def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: b
     Raises:
         DataError: if targets are not like the task's.
     """
-    found, measured = Predictions([], [], {}), list[tuple[int, dict[str, float]]]()
-    for output, y in pieces:
-        tensor = logits(output)
-        found.predictions.append(predictions(final, tensor))
-        if keep:
-            found.outputs.append(tensor)
-        if y is not None:
-            measured.append((len(y), measures(final, output, y)))
-    for count, values in measured:
-        for name, value in values.items():
-            found.measures[name] = found.measures.get(name, 0.0) + value * (count / found.samples)
-    return found
+    found = Predictions([], [], {})
+
+    def with_targets() -> Iterator[tuple[Any, Tensor]]:
+        for piece in pieces:
+            tensor = logits(piece[0])
+            found.predictions.append(predictions(final, tensor))
+            if keep:
+                found.outputs.append(tensor)
+            if piece[1] is not None:
+                yield cast("tuple[Any, Tensor]", piece)
+
+    known = with_targets()
+    first = list(islice(known, 2))
+    if len(first) < 2:
+        return found._replace(measures=measures(final, *first[0]) if first else {})
+    task = final.task
+    values, problems = measure_pieces({LOSS: task.loss, **task.metrics}, chain(first, known), task.test)
+    for name, problem in problems.items():
+        warnings.warn(QuorateWarning(f"`{name}` can't be measured: {problem}"), stacklevel=2)
+    return found._replace(measures={"loss" if name == LOSS else name: value for name, value in values.items()})
 
 
 def in_one_piece(found: Predictions) -> tuple[Tensor, Tensor]:

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
 from quorate.tasks.data import Data as Data
+from quorate.tasks.normalizer import IGNORED
 
 if TYPE_CHECKING:
     from quorate.tasks.data.new_rows import NewRows
@@ -46,7 +47,7 @@ class Task:
             data set of torch or of Hugging Face; or a `DataLoader`, of which the data set, `collate_fn`, `num_workers`
             and a `SubsetRandomSampler` or `WeightedRandomSampler` are used.
         test: test data, for evaluation only; the same.
-        metrics: name -> (output, y) -> float over the whole test set; `accuracy` is reported by name.
+        metrics: name -> (output, y) -> float over the whole test set; `quorate.tasks.accuracy` follows the loss.
         l2: weight decay: adds l2/2 * |parameters|^2 to every worker's loss.
         weights: initial parameters and buffers: a safetensors file, or the folder of a finished run.
         training: how gradients are computed; a recipe's [training] replaces it.
@@ -106,7 +107,9 @@ class Task:
             if not isinstance(getattr(self, name), Data):
                 from quorate.tasks.data.samples import data_of
 
-                object.__setattr__(self, name, data_of(getattr(self, name), name))
+                notes = list(self.notes)
+                object.__setattr__(self, name, data_of(getattr(self, name), name, notes))
+                object.__setattr__(self, "notes", tuple(notes))
         _require_same_order(self.train.columns, self.test.columns)
 
 
@@ -179,23 +182,43 @@ def class_dimension(output: Tensor, y: Tensor) -> int:
 
 
 def accuracy(output: Tensor, y: Tensor) -> float:
-    """Return the share of correct predictions, in [0, 1].
+    """Return the share of correct predictions, in [0, 1]; nan if no label counts.
+
+    As a metric of a task, it follows the task's loss instead: its `ignore_index`, its shift of labels, and whether it
+    takes logits or probabilities. A note says what is counted, or why accuracy is left out.
 
     Args:
-        output: (n, classes), of which the largest is predicted; or, for two classes, (n,) or (n, 1): logits, as
-            `binary_cross_entropy_with_logits` takes them. For probabilities, use `accuracy_of_probabilities`.
-        y: (n,), integer labels; or, for two classes, 0 and 1 in the shape of the outputs.
+        output: (n, classes, ...) or (n, ..., classes), of which the largest is predicted; or, for two classes, a logit
+            for each label. For probabilities, use `accuracy_of_probabilities`.
+        y: (n, ...), integer labels, of which -100 does not count; or one-hot or soft labels in the shape of the
+            outputs; or, for two classes, 0 and 1, or -1 and 1.
     """
+    correct, total = count_correct(output, y)
+    return correct / total if total else float("nan")
+
+
+def count_correct(output: Any, y: Tensor) -> tuple[int, int]:
+    """Return the number of correct predictions, and that of all; see `accuracy`."""
     output = logits(output)
-    if output.shape == y.shape or output.shape[1:] == (1,):
-        return _binary(output, y, 0.0)
-    return float((output.argmax(dim=class_dimension(output, y)) == y).double().mean())
+    if output.shape == y.shape and y.dim() > 1 and y.shape[1] > 1 and _sums_to_one(y):
+        y = y.argmax(dim=1)
+    elif output.numel() == y.numel():
+        return _count_binary(output, y, 0.0)
+    is_correct = (output.argmax(dim=class_dimension(output, y)).reshape(y.shape) == y)[y.long() != IGNORED]
+    return int(is_correct.sum()), len(is_correct)
 
 
 def accuracy_of_probabilities(output: Tensor, y: Tensor) -> float:
     """Return the accuracy of a binary classifier whose outputs (n,) or (n, 1) are probabilities."""
-    return _binary(output, y, 0.5)
+    correct, total = _count_binary(output, y, 0.5)
+    return correct / total if total else float("nan")
 
 
-def _binary(output: Tensor, y: Tensor, threshold: float) -> float:
-    return float(((output.reshape(-1) > threshold) == (y.reshape(-1) > 0.5)).double().mean())
+def _sums_to_one(y: Tensor) -> bool:
+    return bool((y >= 0).all() and ((y.double().sum(dim=1) - 1).abs() < 1e-2).all())
+
+
+def _count_binary(output: Tensor, y: Tensor, threshold: float) -> tuple[int, int]:
+    y = y.reshape(-1)
+    is_correct = ((output.reshape(-1) > threshold) == (y > 0.5))[y.double() != IGNORED]
+    return int(is_correct.sum()), len(is_correct)

@@ -18,17 +18,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest
 from quorate.core.global_generators import after_import
-from quorate.core.prng import Rand
-from quorate.tasks import Data, Task, accuracy, accuracy_of_probabilities, own_loss
-from quorate.tasks.data.samples import Samples
+from quorate.tasks import Task, accuracy, accuracy_of_probabilities, own_loss
+from quorate.tasks.normalizer import unwrap_loss
 from quorate.tasks.readers import require_folder
 
 _OWN_LOSS = "output.loss"
@@ -43,7 +41,6 @@ _METRICS: dict[str, Callable[..., float]] = {
 }
 _OF_NUMBERS = ("huber_loss", "l1_loss", "mse_loss", "poisson_nll_loss", "smooth_l1_loss")
 """Losses of models that predict numbers, not classes."""
-_READ = 32  # samples, to find out whether targets are classes
 
 
 def script(
@@ -68,8 +65,8 @@ def script(
         test: the test data, or a function that returns it.
         loss: (output, y) -> mean over the batch: a function of the script, or of torch.nn.functional; or "output.loss",
             which the model computes from the targets: `model(**inputs, labels=y).loss`.
-        metrics: (output, y) -> number, over the whole test set: functions of the script, or "accuracy", which is left
-            out if the model predicts numbers.
+        metrics: (output, y) -> number, over the whole test set: functions of the script, or "accuracy", which counts
+            the labels that the loss counts, and is left out if the model predicts numbers.
 
     Raises:
         RecipeError: if the script has no such function.
@@ -108,12 +105,11 @@ def script(
     measures = {name: own_or(name, _METRICS) for name in metrics}
     of_training, of_test = part(train), part(test)  # all names are looked up before any data are read
     task = Task(make, of_batch, loaded(of_training), loaded(of_test), measures)
-    if measures.get("accuracy") is not accuracy:
-        return task
-    if of_batch in map(_LOSSES.get, _OF_NUMBERS) or not _has_classes(task.test, of_batch is own_loss):
-        return replace(task, metrics={name: each for name, each in measures.items() if name != "accuracy"})
-    of_probabilities = of_batch is functional.binary_cross_entropy
-    return replace(task, metrics=measures | {"accuracy": accuracy_of_probabilities}) if of_probabilities else task
+    function, _ = unwrap_loss(of_batch) or (None, None)
+    if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
+        return task  # see `quorate.training.accuracy_probe`
+    others = {name: each for name, each in measures.items() if name != "accuracy"}
+    return replace(task, metrics=others, notes=[*task.notes, "accuracy is left out: the loss is one of numbers"])
 
 
 def training_on_import(path: Path) -> int | None:
@@ -132,22 +128,3 @@ def training_on_import(path: Path) -> int | None:
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "backward":
                 return statement.lineno
     return None
-
-
-def _has_classes(data: Data, one_each: bool) -> bool:
-    """Return whether the targets are classes: integers or, for two classes, also zeros and ones of another type.
-
-    Args:
-        one_each: whether only one class per sample counts, and not the tokens of a text.
-    """
-    if isinstance(data, Samples):
-        try:
-            few = torch.arange(min(len(data), _READ))
-            y = Samples(data.dataset, data.collate, takes_lists=data.takes_lists).take(few, Rand(0), ("evaluation",))[1]
-        except Exception:  # the evaluation reports it
-            return True
-    else:
-        y = data.y
-    if one_each and isinstance(y, Tensor) and y.dim() > 1:
-        return False
-    return not isinstance(y, Tensor) or not y.is_floating_point() or bool(((y == 0) | (y == 1)).all())

@@ -11,14 +11,23 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import preserved
 from quorate.core.prng import Rand
-from quorate.tasks import Data
+from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
+from quorate.tasks.normalizer import IGNORED
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.joined_outputs import bytes_of, joined, on_cpu, shapes_of
+from quorate.training.loss_calls import LossCalls
 
 MOST_SAMPLES = 2_000
 """Samples at once."""
 _OF_BATCH, _OF_ALL = 1 << 28, 1 << 30  # bytes that the model returns
+
+
+class Piece(tuple[Any, Tensor]):
+    """A model's output for some samples, and their targets."""
+
+    normalizer: float | None = None
+    """Of the loss that the model has computed itself; None: it is not known."""
 
 
 @torch.no_grad()
@@ -63,15 +72,34 @@ def outputs_on(
     Args:
         batches: inputs and targets; `samples_at_once` returns how many a batch may have.
     """
-    held, shapes, total = list[tuple[Any, Tensor]](), set[Any](), 0
+    held, shapes, total = list[Piece](), set[Any](), 0
     for x, y in batches:
-        output = output_of(objective, x, y, device)
-        held.append((output, y))
-        shapes.add((shapes_of(output), y.shape[1:]))
-        total += bytes_of(output)
-        if len(shapes) > 1 or total > _OF_ALL:
+        piece = _compute_piece(objective, x, y, device)
+        held.append(piece)
+        shapes.add((shapes_of(piece[0]), y.shape[1:]))
+        total += bytes_of(piece[0])
+        if len(shapes) > 1 or not fits_in_memory(total):
             yield from held
             held.clear()
-    if held:
+    if objective.loss is own_loss and any(each.normalizer is None for each in held):
+        yield from held  # the mean of their losses is not exact, which `measure_pieces` says
+    elif held:
         outputs, targets = zip(*held, strict=True)
-        yield joined(outputs, [len(y) for y in targets]), torch.cat(targets)
+        weights = [len(each[1]) if each.normalizer is None else each.normalizer for each in held]
+        yield joined(outputs, weights), torch.cat(targets)
+
+
+def fits_in_memory(size: float) -> bool:
+    """Return whether so many bytes of outputs are held at once."""
+    return size <= _OF_ALL
+
+
+def _compute_piece(objective: Objective, x: Any, y: Tensor, device: torch.device | str) -> Piece:
+    if objective.loss is not own_loss:
+        return Piece((output_of(objective, x, y, device), y))
+    with LossCalls() as recorded:
+        piece = Piece((output_of(objective, x, y, device), y))
+    piece.normalizer = recorded.compute_normalizer()
+    if piece.normalizer is None and y[:1].numel() == 1 and not (y.double() == IGNORED).any():
+        piece.normalizer = len(y)  # one label for each sample
+    return piece

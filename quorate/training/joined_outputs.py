@@ -44,25 +44,46 @@ def shapes_of(output: Any) -> tuple[torch.Size, ...]:
     return tuple(each.shape[1:] for each in _tensors(output))
 
 
-def joined(outputs: Sequence[Any], samples: Sequence[int]) -> Any:
-    """Return the outputs for several batches as one, whose scalars, such as losses, are means over the samples.
+def joined(outputs: Sequence[Any], samples: Sequence[float], padding: float | None = None) -> Any:
+    """Return the outputs for several batches as one, whose scalars, such as losses, are weighted means.
 
     Args:
         outputs: at least one; all like the first.
-        samples: of each batch.
+        samples: the weight of each batch: its number of samples, or the normaliser of its loss.
+        padding: fills up tensors that are shorter than those of other batches; None: all have one shape.
     """
     first = outputs[0]
     if len(outputs) == 1:
         return first
     if isinstance(first, Tensor):
         if first.dim():
-            return torch.cat(list(outputs))
-        return sum(each * count for each, count in zip(outputs, samples, strict=True)) / sum(samples)
+            shape = [max(sizes) for sizes in zip(*(each.shape[1:] for each in outputs), strict=True)]
+            return torch.cat([each if padding is None else pad(each, shape, padding) for each in outputs])
+        weighted = [each * count for each, count in zip(outputs, samples, strict=True) if count]
+        return sum(weighted) / sum(samples) if weighted else first
     if isinstance(first, Mapping):
-        return _like(first, {name: joined([each[name] for each in outputs], samples) for name in first})
+        return _like(first, {name: joined([each[name] for each in outputs], samples, padding) for name in first})
     if isinstance(first, tuple | list):
-        return _like(first, (joined(each, samples) for each in zip(*outputs, strict=True)))
+        return _like(first, (joined(each, samples, padding) for each in zip(*outputs, strict=True)))
     return None
+
+
+def pad(batch: Tensor, shape: Sequence[int], value: float) -> Tensor:
+    """Return a batch (n, ...) whose samples are filled up at their ends to a shape."""
+    if list(batch.shape[1:]) == list(shape):
+        return batch
+    found = batch.new_full((len(batch), *shape), value if batch.dtype.is_signed else max(0, value))
+    found[tuple(slice(size) for size in batch.shape)] = batch
+    return found
+
+
+def take_rows(output: Any, rows: slice) -> Any:
+    """Return the part of an output that belongs to some samples."""
+    if isinstance(output, Tensor):
+        return output[rows] if output.dim() else output
+    if isinstance(output, Mapping):
+        return _like(output, {name: take_rows(each, rows) for name, each in output.items()})
+    return _like(output, (take_rows(each, rows) for each in output)) if isinstance(output, tuple | list) else None
 
 
 def _tensors(output: Any) -> list[Tensor]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
 from math import ceil
@@ -20,6 +20,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
 from quorate.tasks.partitions import Partition, without_seed
 from quorate.tasks.partitions.iid import iid
+from quorate.training.accuracy_probe import resolve_accuracy
 from quorate.training.data_shards import DataShards
 from quorate.training.evaluation import MOST_SAMPLES, output_of, outputs_on, samples_at_once
 from quorate.training.gradient import (
@@ -33,6 +34,8 @@ from quorate.training.gradient import (
     smallest_batch,
 )
 from quorate.training.loss_weights import LossWeights, Normalizers, combine_counts
+from quorate.training.measurement import LOSS, measure_pieces, measure_whole
+from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches
 from quorate.training.unfreezing import first_steps
 
@@ -94,6 +97,7 @@ class Training:
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
         self._of_task = self.gradient  # which a simulation of times replaces
+        self.task = resolve_accuracy(note_evaluation_mode(task, objective.model), objective)
 
     def _model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
@@ -323,16 +327,9 @@ class Training:
             return {}, {"test data": f"reading them failed: {describe_exception(error)}"}
 
     def _measure(self, parameters: Tensor) -> tuple[dict[str, float], dict[str, str]]:
-        total, problems = dict[str, float](), dict[str, str]()
-        objective, device = self.gradient.objective, parameters.device
         self.gradient.adopt(parameters)
-        pieces = outputs_on(objective, self.task.test.batches(self.evaluation_batch), device)
-        for output, y in pieces:  # if there are several: the mean over the samples
-            values, reasons = self.measure_outputs(output, y)
-            problems |= reasons
-            for name, value in values.items():
-                total[name] = total.get(name, 0.0) + value * len(y) / len(self.task.test)
-        return {name: value for name, value in total.items() if name not in problems}, problems
+        pieces = outputs_on(self.gradient.objective, self.task.test.batches(self.evaluation_batch), parameters.device)
+        return measure_pieces({LOSS: self.task.loss, **self.task.metrics}, pieces, self.task.test)
 
     @cached_property
     def evaluation_batch(self) -> int:
@@ -341,21 +338,7 @@ class Training:
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> tuple[dict[str, float], dict[str, str]]:
         """Evaluate the model's outputs for test data with targets y; see `measure`."""
-        values, problems = dict[str, float](), dict[str, str]()
-        outputs = outputs.cpu() if isinstance(outputs, Tensor) else outputs  # where the targets are
-        measures: dict[str, Callable[..., Any]] = {"test_loss": self.task.loss, **self.task.metrics}
-        for name, measure in measures.items():
-            try:
-                found = measure(outputs, y)
-            except (Exception, SystemExit) as error:
-                problems[name] = error.problem if isinstance(error, QuorateError) else describe_exception(error)
-                continue
-            try:
-                values[name] = float(found)
-            except (TypeError, ValueError, RuntimeError):
-                what = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, Tensor) else repr(found)[:40]
-                problems[name] = f"it must return one number, but returned {what}"
-        return values, problems
+        return measure_whole({LOSS: self.task.loss, **self.task.metrics}, outputs, y)
 
     def outputs(self, parameters: Tensor, x: Any) -> Tensor:
         """Return the model's outputs for inputs (n, ...) with parameters (d,), on the CPU.

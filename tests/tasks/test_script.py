@@ -6,8 +6,10 @@ import pytest
 import torch
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks import accuracy, accuracy_of_probabilities
+from quorate.tasks import accuracy
 from quorate.tasks.script import script
+from quorate.training.accuracy import Accuracy
+from tests.tiny import training
 
 SCRIPT = """
 import torch
@@ -75,7 +77,7 @@ class Lazy(Dataset):
 
 
 def net():
-    return nn.Linear(2, 1)
+    return nn.Sequential(nn.Linear(2, 1), nn.Sigmoid())
 
 
 def own(output, y):
@@ -95,15 +97,16 @@ two_classes = x, torch.tensor([[0.0], [1.0], [1.0], [0.0]])
         ("lazy", "own", None),
         ("counts", "poisson_nll_loss", None),
         ("two_classes", "mse_loss", None),
-        ("two_classes", "binary_cross_entropy_with_logits", accuracy),
-        ("two_classes", "binary_cross_entropy", accuracy_of_probabilities),
+        ("two_classes", "binary_cross_entropy_with_logits", Accuracy(0.0)),
+        ("two_classes", "binary_cross_entropy", Accuracy(0.5)),
         ("counts", "cross_entropy", accuracy),
     ],
 )
 def test_accuracy_is_measured_of_classes_only(test, loss, measured, task):
-    made = task(TARGETS, test=test, train=test, loss=loss, metrics=["accuracy", "own"])
-    assert made.metrics.get("accuracy") is measured
+    made = training(task(TARGETS, test=test, train=test, loss=loss, metrics=["accuracy", "own"]), size=1).task
+    assert made.metrics.get("accuracy") == measured
     assert "own" in made.metrics
+    assert any(note.startswith("accuracy is left out: ") for note in made.notes) == (measured is None)
 
 
 FOLDER = """

@@ -17,6 +17,7 @@ from quorate.runs import run_folder
 from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.diagnosis.trials import Trials
 from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks.data.rows import UnequalShapes
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -95,7 +96,10 @@ class Evidence:
         training = self.training
         if training is None or training.task.train.absent or training.measured_jointly or not len(training.task.test):
             return None
-        return Tested.drawn(training)
+        try:
+            return Tested.drawn(training)
+        except UnequalShapes:  # they are evaluated one by one
+            return None
 
     @cached_property
     def guess(self) -> float | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -11,12 +11,17 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.tasks import class_dimension, logits
+from quorate.tasks import Data, accuracy, class_dimension, logits
+from quorate.tasks.data.samples import subset
+from quorate.tasks.normalizer import IGNORED, unwrap_loss
+from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import output_of
 from quorate.training.training import Training
 
 _MOST = 500
 _KNOWN_TARGETS = 1_000_000  # targets that are counted, at most
+_READ = 2_000  # training samples whose labels are counted, if they are read one by one
+_OF_PROBABILITIES = (functional.binary_cross_entropy, functional.mse_loss, functional.l1_loss)
 _MOST_OUTPUTS = 20_000_000  # numbers
 _RARE = 1e-4  # share of a class that no training sample has
 
@@ -67,27 +72,71 @@ class Tested:
     def guess(self) -> dict[str, float]:
         """The measures of a constant guess: the frequencies of the training data's classes, or their mean target.
 
-        They are those on all test data, unless these are very many.
+        They are those on all test data, unless these are very many. Of a task with an accuracy that follows its loss,
+        only that is returned.
         """
         if self.training.task.guess is not None:
             return self.training.measure_outputs(self.training.task.guess(self.x), self.y.cpu())[0]
-        one, test = self.first(), self.training.task.test
+        one, task = self.first(), self.training.task
         outputs = logits(one.outputs(self.training.initial()))
-        y = test.y if test.in_memory and len(test) * outputs[0].numel() <= _MOST_OUTPUTS else self.y
+        metric = task.metrics.get("accuracy")
+        if metric is accuracy and one.y.dim() > 1 and outputs.numel() != one.y.numel():
+            metric = Accuracy(ignored=IGNORED)
+        if isinstance(metric, Accuracy):
+            return {"accuracy": one._guess_accuracy(metric)}
+        is_small = len(task.test) * outputs[0].numel() <= _MOST_OUTPUTS
+        y = task.test.y if is_small and (task.test.in_memory or one.y.dim() == 1) else self.y
+        if y.shape[1:] != one.y.shape[1:]:  # the sample's outputs don't show the shape of those of others
+            return {}
         return self.training.measure_outputs(one._constant(outputs, y.cpu()), y.cpu())[0]
+
+    def _guess_accuracy(self, metric: Accuracy) -> float:
+        """Return the accuracy of the training data's most frequent class; of two classes, for each column of labels."""
+        task, known, count = self.training.task, list[Tensor](), 0
+        train = task.train
+        if not train.in_memory:
+            order = torch.randperm(len(train), generator=self.training.rand.fold("diagnosis", "labels").generator())
+            train = subset(train, order[:_READ])
+        for labels in self._list_labels(metric, train):
+            known.append(labels)
+            if (count := count + labels.numel()) >= _KNOWN_TARGETS:
+                break
+        tested = list(self._list_labels(metric, task.test))
+        if len({each.shape[1] for each in (*known, *tested)}) > 1:
+            known, tested = ([each.reshape(-1, 1) for each in part] for part in (known, tested))
+        if not count:
+            return float("nan")
+        return float((torch.cat(tested) == torch.cat(known).mode(dim=0).values).double().mean())
+
+    def _list_labels(self, metric: Accuracy, data: Data) -> Iterator[Tensor]:
+        """Yield the classes that count, as (k, 1); those of a multi-label task as (n, labels)."""
+        objective, device = self.training.gradient.objective, self.training.initial().device
+        like = None if metric.loss is None else output_of(objective, self.x, self.y, device)
+        for x, y in data.batches(self.training.evaluation_batch):
+            if metric.loss is None:
+                labels = metric.list_labels(y)
+            elif isinstance(like, Tensor) and len(like) == 1 and y.shape[1:] == self.y.shape[1:]:
+                labels = metric.predict(like.expand(len(y), *like.shape[1:]).contiguous(), y)[1]
+            else:
+                labels = metric.predict(output_of(objective, x, y, device), y)[1]
+            has_columns = metric.threshold is not None and y.dim() == 2 and labels.numel() == y.numel()
+            yield labels.reshape(-1, y.shape[1] if has_columns else 1)
 
     def _constant(self, outputs: Tensor, y: Tensor) -> Tensor:
         """Return constant outputs for targets y (n, ...), in the shape of a model's outputs for some others."""
-        shape = (len(y), *outputs.shape[1:])
-        targets = self.training.task.train.y[:_KNOWN_TARGETS]
+        shape, train = (len(y), *outputs.shape[1:]), self.training.task.train
+        targets = train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.trained(self.training).y
+        function, _ = unwrap_loss(self.training.task.loss) or (None, None)
         if targets.is_floating_point() or outputs.numel() == self.y.numel():
-            mean = targets.double().mean(dim=0)
-            if set(targets.unique().tolist()) <= {0, 1} and self.training.task.loss is not functional.mse_loss:
-                probabilities = self.training.task.loss is functional.binary_cross_entropy
-                mean = mean if probabilities else mean.clamp(_RARE, 1 - _RARE).logit()
+            mean = targets.double().mean(dim=0 if targets.shape[1:] == y.shape[1:] else None)
+            if function is functional.cross_entropy:
+                mean = mean.clamp(min=_RARE).log()
+            elif set(targets.unique().tolist()) <= {0, 1} and function not in _OF_PROBABILITIES:
+                mean = mean.clamp(_RARE, 1 - _RARE).logit()
             return mean.to(outputs.dtype).expand(y.shape).reshape(shape)
         dimension = class_dimension(outputs, self.y)
-        counts = torch.bincount(targets[targets >= 0].reshape(-1), minlength=outputs.shape[dimension]).double()
+        classes = outputs.shape[dimension]
+        counts = torch.bincount(targets[(targets >= 0) & (targets < classes)], minlength=classes).double()
         frequencies = (counts / counts.sum()).clamp(min=_RARE).log().to(outputs.dtype)
         alone = [1] * outputs.dim()
         alone[dimension] = -1

@@ -47,10 +47,10 @@ def _area(score: Tensor, positive: Tensor) -> float:
 
 
 def f1(output: Tensor, y: Tensor, place: int | None = None) -> float:
-    """Return the F1 of a class; by default of the second one of two, or the mean of several."""
-    classes = output.shape[1]
-    places = [place] if place is not None else [1] if classes == 2 else list(range(classes))
+    """Return the F1 of a class; by default of the second of two, or the mean of those in labels or predictions."""
     guess, found = output.argmax(dim=1), []
+    present = [1] if output.shape[1] == 2 else torch.cat([guess, y]).unique().tolist()
+    places = present if place is None else [place]
     for each in places:
         both, either = int(((guess == each) & (y == each)).sum()), int((guess == each).sum() + (y == each).sum())
         found.append(2 * both / either if either else 0.0)

@@ -133,6 +133,14 @@ class Data:
         """Yield all samples in their order, in batches of at most `size`, for an evaluation."""
         return zip(self.x.split(size), self.y.split(size), strict=True)
 
+    def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
+        """Return some samples as one batch; one by one, if they can't be stacked."""
+        return [self.take(indices, Rand(0), ("evaluation",))]
+
+    def find_padding(self) -> float | None:
+        """Return the value with which the targets of short samples are filled up in a batch; None if there is none."""
+        return None
+
 
 def digest_stride(size: int) -> int:
     """Return every how many samples are covered by a digest of so many bytes of inputs."""

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import signal
+import sys
+import threading
+import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
+from multiprocessing.context import SpawnContext, SpawnProcess
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch import multiprocessing as processes
 
 from quorate.core import stop_signals
 from quorate.core.errors import DataError
@@ -39,9 +45,17 @@ class BackgroundLoader:
 
     def __init__(self, read: Read, workers: int) -> None:
         self._pending: dict[tuple[Any, ...], Future[Any]] = {}
-        # Not by fork: the process may have threads, of gloo for instance, which hold locks.
-        self._pool = ProcessPoolExecutor(workers, processes.get_context("spawn"), _begin, (OwnFiles(), read))
-        self._pool.submit(os.getpid)  # starts the processes
+        try:
+            self._pool = _start_pool(read, workers, _ContextWithoutMain())
+        except Exception as error:
+            if "__main__" not in str(error):
+                raise
+            if not _is_main_guarded():
+                raise DataError(
+                    "they would run the script again, which defines the data set; put the training below"
+                    ' `if __name__ == "__main__":`, or the data set into a module'
+                ) from error
+            self._pool = _start_pool(read, workers, SpawnContext())
         weakref.finalize(self, self._pool.shutdown, wait=False, cancel_futures=True)
 
     def expect(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> None:
@@ -57,6 +71,44 @@ class BackgroundLoader:
         with _reported():
             return (False, None) if pending is None else (True, pending.result())
         return False, None
+
+
+class _ProcessWithoutMain(SpawnProcess):
+    """A process that does not import the program's main module, which would run a script again."""
+
+    def start(self) -> None:
+        main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+        try:
+            super().start()
+        finally:
+            sys.modules["__main__"] = main
+
+
+class _ContextWithoutMain(SpawnContext):
+    Process = _ProcessWithoutMain
+
+
+def _start_pool(read: Read, workers: int, context: SpawnContext) -> ProcessPoolExecutor:
+    # Not by fork: the process may have threads, of gloo for instance, which hold locks.
+    pool = ProcessPoolExecutor(workers, context, _begin, (OwnFiles(), read))
+    try:
+        pool.submit(os.getpid)  # starts the first process
+    except Exception:
+        pool.shutdown(wait=False, cancel_futures=True)
+        raise
+    return pool
+
+
+def _is_main_guarded() -> bool:
+    """Return whether the main script is at a line below `if __name__ == "__main__":`, so that it can be imported."""
+    main, frame = vars(sys.modules["__main__"]), sys._current_frames().get(threading.main_thread().ident or 0)
+    lines = [line for each, line in traceback.walk_stack(frame) if each.f_globals is main]
+    try:
+        body = ast.parse(Path(main["__file__"]).read_bytes()).body
+    except (KeyError, OSError, SyntaxError, ValueError):  # a notebook, or the prompt
+        return False
+    guards = [each for each in body if isinstance(each, ast.If) and "__name__" in ast.unparse(each.test)]
+    return bool(lines) and any(each.lineno <= lines[-1] <= (each.end_lineno or 0) for each in guards)
 
 
 @contextmanager

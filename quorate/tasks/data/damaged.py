@@ -23,6 +23,7 @@ from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP, Data, must_be_readable
 from quorate.tasks.data.finite import first_not_finite
+from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Reader, Samples, subset
 from quorate.tasks.data_gate import DataRefused, get_gate
 
@@ -194,7 +195,7 @@ class _Trial:
             sample = read if self.read.takes_lists else read[0]
             if sample is None and (self.stacks or self.thorough):
                 return "it is None", None
-            batch = default_collate([sample]) if self.stacks and self.thorough else None
+            batch = collate_samples(default_collate, [sample]) if self.stacks and self.thorough else None
             found = first_not_finite(read if self.read.takes_lists and self.thorough else batch)
         except DataRefused:
             raise

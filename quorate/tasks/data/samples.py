@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import random
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
@@ -39,6 +39,15 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import restore, states
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data, to_device
+from quorate.tasks.data.rows import TARGETS as TARGETS
+from quorate.tasks.data.rows import (
+    UnequalShapes,
+    collate_samples,
+    describe_unused_columns,
+    is_splits,
+    rows_of,
+    select_split,
+)
 from quorate.tasks.data_gate import get_gate
 
 if TYPE_CHECKING:
@@ -46,9 +55,8 @@ if TYPE_CHECKING:
 
 _GOLDEN, _SEEDS = 0x9E3779B97F4A7C15, (1 << 63) - 1  # neighbouring samples get distant seeds
 _KEPT = 1 << 30  # bytes of evaluation batches that stay in memory
-_MOST_ITERATED = 10_000_000  # samples of an iterable data set
-TARGETS = ("labels", "label", "targets", "target", "y", "start_positions")
-"""Names of the targets in samples that are mappings, as those of Hugging Face's data sets."""
+_MOST_ITERATED, _MOST_HELD = 10_000_000, 4 << 30  # samples and bytes of an iterable data set
+_COMPARED = 64  # samples among which a short and a long one are looked for
 _UNIFORM = (RandomSampler, SequentialSampler, DistributedSampler)
 """Samplers that draw each sample once in an epoch, as workers do."""
 _TAKEN = "tensors or arrays as `(x, y)`, a data set of torch, or a DataLoader"
@@ -198,22 +206,49 @@ class Samples(Data):
 
     def batches(self, size: int) -> Iterator[tuple[Any, Any]]:
         """Yield all samples in their order, in batches of at most `size`; up to 1 GiB of them stay in memory."""
-        kept: dict[tuple[int, int], tuple[Any, Any]] = self.__dict__.setdefault("_kept", {})
+        kept: dict[tuple[int, int], list[tuple[Any, Any]]] = self.__dict__.setdefault("_kept", {})
         for part in torch.arange(len(self)).split(min(size, 256)):
             number = int(part[0]), len(part)
-            batch = kept.get(number)
-            if batch is None:
-                batch = self.take(part, Rand(0), ("evaluation",))
-                if sum(map(_bytes, batch)) * (len(kept) + 1) <= _KEPT:
-                    kept[number] = batch
-            yield batch
+            found = kept.get(number)
+            if found is None:
+                found = self.take_for_evaluation(part)
+                if _bytes(found) * (len(kept) + 1) <= _KEPT:
+                    kept[number] = found
+            yield from found
+
+    def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
+        """Return some samples as one batch; one by one, if they can't be stacked."""
+        try:
+            return [self.take(indices, Rand(0), ("evaluation",))]
+        except UnequalShapes:
+            return [self.take(index, Rand(0), ("evaluation",)) for index in indices.split(1)]
+
+    def find_padding(self) -> float | None:
+        """Return the value with which `collate` fills up the targets of short samples; None if it does not."""
+        if "_padding" not in self.__dict__:
+            self.__dict__["_padding"] = self._compare_with_longest()
+        found: float | None = self.__dict__["_padding"]
+        return found
+
+    def _compare_with_longest(self) -> float | None:
+        """Collate a short sample alone and beside a long one, and return the value that its targets gain."""
+        places = torch.linspace(0, len(self) - 1, min(len(self), _COMPARED), dtype=torch.float64).long()
+        alone = [self.take(each, Rand(0), ("evaluation",))[1] for each in places.split(1)]
+        sizes = torch.tensor([each.numel() for each in alone])
+        short, long = int(sizes.argmin()), int(sizes.argmax())
+        both = self.take_for_evaluation(places[[short, long]])
+        if sizes[short] == sizes[long] or len(both) > 1:
+            return None
+        gains = Counter(both[0][1].flatten().tolist())
+        gains.subtract([*alone[short].flatten().tolist(), *alone[long].flatten().tolist()])
+        return float(gains.most_common(1)[0][0])
 
 
 @dataclass
 class Reader:
     """Reads and collates the samples of a batch.
 
-    The generators of NumPy and Python are seeded only if samples use them, which shows in their states.
+    The generators of NumPy and Python are seeded only if samples or `collate` use them, which shows in their states.
     """
 
     dataset: Any
@@ -232,8 +267,9 @@ class Reader:
                     np.random.seed(own & 0xFFFFFFFF)
                     random.seed(own)
                 samples.append(self.dataset[index])
+            batch = self.collate(samples[0]) if self.takes_lists else collate_samples(self.collate, samples)
             if self.seeds_others or not used():
-                return self.collate(samples[0] if self.takes_lists else samples)
+                return batch
         self.seeds_others = True
         return self(indices, seed, stream)
 
@@ -259,6 +295,12 @@ def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
         return batch[0] if len(batch) == 2 else tuple(batch[:-1]), batch[-1]
     elif isinstance(alone := batch[0] if isinstance(batch, tuple | list) and batch else batch, Tensor):
         return alone, alone
+    if isinstance(batch, Mapping) and name is None and "input_ids" in batch:
+        raise DataError(
+            f"the rows of `{source}` have no `labels`: {_described(batch)}",
+            "rename their column to `labels`; for a causal language model, give"
+            " DataLoader(rows, collate_fn=DataCollatorForLanguageModeling(tokenizer, mlm=False))",
+        )
     what = "adds `labels`" if isinstance(batch, Mapping) else "returns (inputs, targets)"
     raise DataError(
         f"a batch must be (inputs, targets), but `{source}` gives {_described(batch)}",
@@ -266,21 +308,54 @@ def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
     )
 
 
-def data_of(given: Any, what: str) -> Data:
+def data_of(given: Any, what: str, notes: list[str] | None = None) -> Data:
     """Return the training or test data of a task from what its owner has.
 
     Args:
         what: "train" or "test", for errors.
+        notes: receives what is read otherwise than a plain training loop would read it.
 
     Raises:
         DataError: if it can't be used.
     """
     if isinstance(given, Data):
         return given
-    found = _converted(given, what)
+    notes = [] if notes is None else notes
+    if is_splits(given):
+        split = select_split(given, what)
+        notes += [] if split == what else [f"`{what}` is the split `{split}`"]
+        given = given[split]
+    found = _converted(rows_of(given), what)
+    notes += _describe_reading(given, found, what)
     indices = _sampler_indices(given) if isinstance(given, DataLoader) else None
     object.__setattr__(found, "has_copies", indices is not None and _repeats(indices, len(given.dataset)))
     return found
+
+
+def _describe_reading(given: Any, found: Data, what: str) -> list[str]:
+    """Return notes on what is read otherwise than a plain training loop would read it."""
+    notes, loader = list[str](), given if isinstance(given, DataLoader) else None
+    if isinstance(given if loader is None else loader.dataset, IterableDataset):
+        notes.append(
+            f"`{what}` is an iterable data set: its {len(found):,} samples were read once, and are held in memory;"
+            " random transforms are not drawn again"
+        )
+    if loader is not None and what == "train":
+        unused = [f"batch_size={loader.batch_size}"] if (loader.batch_size or 1) > 1 else []
+        unused += ["shuffle=False"] if isinstance(loader.sampler, SequentialSampler) and unused else []
+        unused += ["drop_last=True"] if loader.drop_last else []
+        if unused:
+            notes.append(
+                f"not used of the DataLoader of `train`: {', '.join(unused)}. `batch` in [program] is the size of a"
+                " worker's batches, and samples come in a new random order in each epoch"
+            )
+    elif loader is not None and loader.drop_last and len(found) % (loader.batch_size or 1):
+        notes.append(
+            f"not used of the DataLoader of `{what}`: drop_last=True. All {len(found):,} samples are evaluated"
+        )
+    if isinstance(found, Samples) and (columns := describe_unused_columns(found.dataset, found.collate)):
+        notes.append(f"`{what}`: {columns}")
+    return notes
 
 
 def _repeats(indices: Sequence[Any], length: int) -> bool:
@@ -340,12 +415,17 @@ def subset(data: Data, kept: Tensor) -> Data:
 def _items(data: Any, what: str) -> list[Any]:
     """Return what a data set yields or holds, which must end."""
     items = data if isinstance(data, IterableDataset) else (data[place] for place in range(len(data)))
-    found = list(islice(items, _MOST_ITERATED + 1))
-    if len(found) > _MOST_ITERATED:
-        raise DataError(
-            f"`{what}` is an iterable data set of more than {_MOST_ITERATED:,} samples, too many to divide",
-            "give a map-style data set: `__len__` and `__getitem__`",
-        )
+    found, size = list[Any](), 0
+    for item in items:
+        if len(found) % 64 == 63:
+            size += 64 * _bytes(item)
+        if len(found) == _MOST_ITERATED or size > _MOST_HELD:
+            most = f"{_MOST_HELD >> 30} GiB" if size > _MOST_HELD else f"{_MOST_ITERATED:,} samples"
+            raise DataError(
+                f"`{what}` is an iterable data set of more than {most}, too many to divide",
+                "give a map-style data set: `__len__` and `__getitem__`; of Hugging Face, without `streaming=True`",
+            )
+        found.append(item)
     return found
 
 
@@ -472,6 +552,10 @@ def _global_generators() -> Iterator[Callable[[], bool]]:
 def _bytes(value: Any) -> int:
     if isinstance(value, Tensor):
         return value.numel() * value.element_size()
+    if isinstance(value, np.ndarray | str):
+        return len(value) if isinstance(value, str) else value.nbytes
+    if isinstance(value, list) and value and isinstance(value[0], int | float):
+        return 32 * len(value)  # Python's numbers are objects
     parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, tuple | list) else ()
     return sum(map(_bytes, parts))
 

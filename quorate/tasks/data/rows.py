@@ -1,0 +1,165 @@
+"""Samples that are rows with named columns, as tokenizers and Hugging Face's data sets return them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Subset, default_collate
+
+from quorate.core.errors import DataError
+
+TARGETS = ("labels", "label", "targets", "target", "y", "start_positions")
+"""Names of the targets in samples that are mappings, as those of Hugging Face's data sets."""
+_TOKENS = "input_ids"
+_TEST_SPLITS = ("test", "validation", "valid", "val", "dev", "eval")
+
+
+class UnequalShapes(DataError):
+    """The samples of a batch differ in shape, and nothing pads them."""
+
+
+class Rows(Sequence[dict[str, Any]]):
+    """The rows of columns of equal length, such as a tokenizer's `BatchEncoding`."""
+
+    def __init__(self, columns: Mapping[str, Any]) -> None:
+        self._columns = {name: each.to_numpy() if hasattr(each, "iloc") else each for name, each in columns.items()}
+        lengths = {name: len(each) for name, each in self._columns.items()}
+        if len(set(lengths.values())) > 1:
+            described = ", ".join(f"`{name}` {length:,}" for name, length in lengths.items())
+            raise DataError(f"the columns must hold one entry per sample, but hold: {described}")
+        self._length = min(lengths.values())
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: Any) -> Any:
+        return {name: each[index] for name, each in self._columns.items()}
+
+
+def rows_of(given: Any) -> Any:
+    """Return columns with targets, or (columns, targets), as rows; anything else as it is."""
+    if isinstance(given, tuple) and len(given) == 2 and isinstance(given[0], Mapping) and _is_column(given[1]):
+        return Rows({**given[0], TARGETS[0]: given[1]})
+    is_table = isinstance(given, Mapping) and all(map(_is_column, given.values()))
+    return Rows(given) if is_table and any(name in given for name in TARGETS) else given
+
+
+def _is_column(value: Any) -> bool:
+    return hasattr(value, "__len__") and not isinstance(value, Mapping | str) and getattr(value, "ndim", 1) > 0
+
+
+def is_splits(given: Any) -> bool:
+    """Return whether data are data sets by the name of their split, as a `DatasetDict` is."""
+    return isinstance(given, Mapping) and any(name in given for name in ("train", *_TEST_SPLITS))
+
+
+def select_split(splits: Mapping[str, Any], what: str) -> str:
+    """Return the name of the split for "train" or "test".
+
+    Raises:
+        DataError: if there is none, or several.
+    """
+    found = [name for name in (("train",) if what == "train" else _TEST_SPLITS) if name in splits]
+    if len(found) != 1:
+        raise DataError(
+            f"`{what}` has the splits {', '.join(f'`{name}`' for name in splits)}, and it is not clear which to use",
+            f'give one of them: dataset["{found[-1]}"]'
+            if found
+            else 'divide it: dataset["train"].train_test_split(0.1)',
+        )
+    return found[0]
+
+
+def collate_samples(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
+    """Return the batch that `collate` makes of samples.
+
+    Tokenized rows lose their columns of text, unless `collate` is the user's own. For torch's default, a row's lists of
+    numbers become tensors; it would return a list with a tensor for each position.
+
+    Raises:
+        UnequalShapes: if torch's default can't stack the samples.
+        DataError: if tokenized rows have targets that are text.
+    """
+    if samples and (unused := _list_unused_columns(samples[0], collate)):
+        samples = [{name: value for name, value in row.items() if name not in unused} for row in samples]
+    if collate is not default_collate:
+        return collate(samples)
+    if samples and all(isinstance(row, Mapping) for row in samples):
+        samples = [_convert_row(row) for row in samples]
+    try:
+        return default_collate(samples)
+    except RuntimeError as error:
+        if "equal size" not in str(error):
+            raise
+        raise _describe_unequal(samples, error) from error
+
+
+def describe_unused_columns(dataset: Any, collate: Callable[[list[Any]], Any]) -> str:
+    """Return a note on the columns that `collate_samples` leaves out; "" if there are none."""
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    if not (isinstance(dataset, list | tuple | Rows) or hasattr(dataset, "column_names")):
+        return ""  # reading a sample of the user's own class may have effects
+    unused = _list_unused_columns(dataset[0], collate)
+    return (
+        f"the model does not get the columns without numbers: {', '.join(f'`{name}`' for name in unused)}"
+        if unused
+        else ""
+    )
+
+
+def _list_unused_columns(row: Any, collate: Callable[[list[Any]], Any]) -> list[str]:
+    is_known = collate is default_collate or str(getattr(collate, "__module__", "")).startswith("transformers.")
+    if not is_known or not isinstance(row, Mapping) or _TOKENS not in row:
+        return []
+    unused = [name for name, value in row.items() if not _holds_numbers(value)]
+    target = next((name for name in TARGETS if name in row), None)
+    if target in unused and isinstance(row[target], str) and collate is default_collate:
+        raise DataError(
+            f"the column `{target}` holds text, but targets must be numbers",
+            f'number the classes: dataset.class_encode_column("{target}")',
+        )
+    return unused
+
+
+def _holds_numbers(value: Any) -> bool:
+    while isinstance(value, list | tuple) and value:
+        value = value[0]
+    if isinstance(value, np.ndarray | np.generic):
+        return value.dtype.kind in "biuf"
+    return isinstance(value, int | float | Tensor | list | tuple)
+
+
+def _is_list_of_numbers(value: Any) -> bool:
+    if not isinstance(value, list):
+        return False
+    return not value or isinstance(value[0], int | float | np.number) or _is_list_of_numbers(value[0])
+
+
+def _convert_row(row: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a row whose lists of numbers are tensors; with them its single floats, which torch would make double."""
+    lists = {name: torch.tensor(value) for name, value in row.items() if _is_list_of_numbers(value)}
+    floats = {name: torch.tensor(value) for name, value in row.items() if isinstance(value, float)}
+    return {**row, **lists, **floats} if lists else row
+
+
+def _describe_unequal(samples: Sequence[Any], error: RuntimeError) -> UnequalShapes:
+    first = samples[0]
+    if not isinstance(first, Mapping) or _TOKENS not in first:
+        return UnequalShapes(
+            f"the samples of a batch differ in shape: {error}",
+            "give a DataLoader with a `collate_fn` that pads them, or `batch = 1` in [program]",
+        )
+    unequal = [name for name in first if len({tuple(np.shape(row[name])) for row in samples}) > 1]
+    names = ", ".join(f"`{name}`" for name in unequal)
+    if _TOKENS not in unequal and not set(unequal) & set(TARGETS):
+        return UnequalShapes(f"the rows differ in the length of {names}", f"dataset.remove_columns({unequal})")
+    collator = "DataCollatorForSeq2Seq" if set(unequal) & set(TARGETS) else "DataCollatorWithPadding"
+    return UnequalShapes(
+        f"the rows differ in the length of {names}, and only their tokenizer knows how to pad them",
+        f"give DataLoader(rows, collate_fn=transformers.{collator}(tokenizer))",
+    )

@@ -1,0 +1,61 @@
+"""Records what a loss or a model passes to torch's loss functions, and so which labels count and how they align."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from quorate.tasks.normalizer import FUNCTIONS, count_terms, reduction_of
+
+_LOSSES = frozenset([*FUNCTIONS.values(), functional.gaussian_nll_loss])
+
+
+class LossCall(NamedTuple):
+    """A call of one of torch's loss functions.
+
+    Args:
+        scores: its argument `input`.
+        options: its other arguments, by name.
+    """
+
+    function: Callable[..., Any]
+    scores: Tensor
+    target: Tensor
+    options: Mapping[str, Any]
+
+
+class LossCalls(TorchFunctionMode):
+    """A context that records the calls of torch's loss functions.
+
+    Args:
+        substitute: returned in place of the result of a loss without reduction, in the shape of that result.
+    """
+
+    def __init__(self, substitute: Callable[[Tensor], Tensor] | None = None) -> None:
+        super().__init__()
+        self.calls: list[LossCall] = []
+        self.names: set[str] = set()
+        """The names of all functions of torch that were called."""
+        self._substitute = substitute
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        self.names.add(getattr(func, "__name__", ""))
+        result = func(*args, **(kwargs or {}))
+        if inspect.isfunction(func) and func in _LOSSES:
+            options = dict(inspect.signature(func).bind(*args, **(kwargs or {})).arguments)
+            self.calls.append(LossCall(func, options.pop("input"), options.pop("target"), options))
+            if self._substitute is not None and reduction_of(options) == "none":
+                return self._substitute(result)
+        return result
+
+    def compute_normalizer(self) -> float | None:
+        """Return the common denominator of the recorded means over a batch; None if they have none."""
+        counts = {count_terms(call.function, call.target, call.options) for call in self.calls}
+        return counts.pop() if len(counts) == 1 else None

@@ -1,0 +1,172 @@
+"""The loss and the metrics of a whole test set, also if the model's outputs come in pieces.
+
+Outputs come in pieces if batches have different lengths, or don't fit into memory together. Accuracy is counted, and a
+loss is weighted by its normaliser. Every other metric sees all pieces at once, padded as transformers' `Trainer` does.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any
+
+from torch import Tensor
+
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.tasks import Data, accuracy, count_correct, own_loss
+from quorate.tasks.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
+from quorate.training.accuracy import Accuracy
+from quorate.training.evaluation import fits_in_memory
+from quorate.training.gradient import describe_exception
+from quorate.training.joined_outputs import bytes_of, joined, take_rows
+from quorate.training.loss_calls import LossCalls
+
+LOSS = "test_loss"
+"""The name of the loss among the measures."""
+Measure = Callable[[Any, Any], Any]
+Measured = tuple[dict[str, float], dict[str, str]]
+"""Values by name, and by name the reasons why others are missing."""
+
+_TOO_LARGE = (
+    "it needs the outputs for all test data at once, which take over 1 GiB; use fewer test samples or, if it is a mean"
+    " over samples, declare that: `{name}.normalizer = len`"
+)
+_NOT_EXACT = (
+    "the test loss is a mean over batches, weighted by their samples, since the denominator of the loss is not known;"
+    " declare it for a loss function: `loss.normalizer = lambda y: (y != PAD).sum()`"
+)
+
+
+def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Measured:
+    """Apply each measure to a model's output and the targets."""
+    values, problems = dict[str, float](), dict[str, str]()
+    output = output.cpu() if isinstance(output, Tensor) else output  # where the targets are
+    for name, measure in measures.items():
+        try:
+            found = measure(output, y)
+        except (Exception, SystemExit) as error:
+            problems[name] = _describe(error)
+            continue
+        try:
+            values[name] = float(found)
+        except (TypeError, ValueError, RuntimeError):
+            what = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, Tensor) else repr(found)[:40]
+            problems[name] = f"it must return one number, but returned {what}"
+    return values, problems
+
+
+def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data) -> Measured:
+    """Return the measures of all pieces together.
+
+    Args:
+        measures: the loss under the name `LOSS`, and metrics.
+        pieces: outputs and targets, as `outputs_on` yields them.
+        data: from which they come; its collator knows the padding of targets.
+    """
+    rest = iter(pieces)
+    first = list(islice(rest, 2))
+    if len(first) < 2:
+        return measure_whole(measures, *first[0]) if first else ({}, {})
+    means = {name: _Mean(each, name == LOSS) for name, each in measures.items() if name == LOSS or _is_mean(each)}
+    others = {name: each for name, each in measures.items() if name not in means}
+    held: list[tuple[Any, Tensor]] | None = []
+    samples, largest = 0, 0.0
+    for piece in chain(first, rest):
+        for mean in means.values():
+            mean.add(piece)
+        samples, largest = samples + len(piece[1]), max(largest, bytes_of(piece[0]) / len(piece[1]))
+        is_needed = others or (LOSS in means and means[LOSS].may_be_padded)
+        if held is not None and is_needed and fits_in_memory(samples * largest):
+            held.append(piece)
+        else:
+            held = None
+    values = {name: mean.value for name, mean in means.items() if mean.problem is None}
+    problems = {name: mean.problem for name, mean in means.items() if mean.problem is not None}
+    padding = None if held is None else data.find_padding()
+    if LOSS in values:
+        whole = None if held is None or not means[LOSS].may_be_padded else _pad_for_loss(measures[LOSS], held, padding)
+        if whole is not None:
+            values[LOSS] = whole
+        elif not means[LOSS].is_exact:
+            warnings.warn(_NOT_EXACT, QuorateWarning, stacklevel=1)
+    if held is None:
+        problems |= {name: _TOO_LARGE.format(name=name) for name in others}
+    elif others:
+        padding = IGNORED if padding is None else padding
+        of_outputs = padding if held[0][1].is_floating_point() else IGNORED
+        found, reasons = measure_whole(others, *_join(held, of_outputs, padding))
+        values, problems = values | found, problems | reasons
+    return {name: values[name] for name in measures if name in values}, problems
+
+
+def _is_mean(metric: Measure) -> bool:
+    return metric is accuracy or isinstance(metric, Accuracy) or hasattr(metric, "normalizer")
+
+
+class _Mean:
+    """A loss or a metric that is a weighted mean of its values for pieces."""
+
+    def __init__(self, measure: Measure, is_loss: bool) -> None:
+        self._measure, self._sum, self._weight = measure, 0.0, 0.0
+        self._adds_up = is_loss and is_sum(measure)
+        self.may_be_padded = is_loss and not (measure is own_loss or unwrap_loss(measure) or _is_mean(measure))
+        """Whether it is a loss of the user, which is better applied to all pieces at once."""
+        self.is_exact = True
+        self.problem: str | None = None
+
+    @property
+    def value(self) -> float:
+        """The mean of all pieces; nan if none has any weight."""
+        return self._sum if self._adds_up else self._sum / self._weight if self._weight else math.nan
+
+    def add(self, piece: tuple[Any, Tensor]) -> None:
+        """Add a model's output and its targets."""
+        if self.problem is None:
+            try:
+                total, weight = self._weigh(piece)
+                self._sum, self._weight = self._sum + total, self._weight + weight
+            except (Exception, SystemExit) as error:
+                self.problem = _describe(error)
+
+    def _weigh(self, piece: tuple[Any, Tensor]) -> tuple[float, float]:
+        """Return the numerator and the denominator of a piece."""
+        measure, (output, y) = self._measure, piece
+        if measure is accuracy or isinstance(measure, Accuracy):
+            return measure.count(output, y) if isinstance(measure, Accuracy) else count_correct(output, y)
+        with LossCalls() as recorded:
+            value = float(measure(output, y))
+        if self._adds_up:
+            return value, 1.0
+        known = (getattr(piece, "normalizer", None), compute_normalizer(measure, y), recorded.compute_normalizer())
+        weight = next((each for each in known if each is not None), None)
+        if weight is None:
+            weight, self.is_exact = len(y), False
+        return (value * weight if weight else 0.0), weight
+
+
+def _join(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float) -> tuple[Any, Tensor]:
+    """Return the outputs and the targets of pieces as one, each with its padding."""
+    outputs, targets = zip(*pieces, strict=True)
+    normalizers = [getattr(each, "normalizer", None) for each in pieces]
+    weights = [len(y) if each is None else each for y, each in zip(targets, normalizers, strict=True)]
+    return joined(outputs, weights, of_outputs), joined(targets, weights, of_targets)
+
+
+def _pad_for_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], padding: float | None) -> float | None:
+    """Return the loss of all pieces at once; None if padding changes the loss of the shortest piece."""
+    try:
+        output, y = _join(pieces, 0.0, IGNORED if padding is None else padding)
+        place = min(range(len(pieces)), key=lambda each: pieces[each][1][0].numel())
+        start = sum(len(each) for _, each in pieces[:place])
+        rows = slice(start, start + len(pieces[place][1]))
+        alone, padded = float(loss(*pieces[place])), float(loss(take_rows(output, rows), y[rows]))
+        is_same = math.isclose(alone, padded, rel_tol=1e-5) or (math.isnan(alone) and math.isnan(padded))
+        return float(loss(output, y)) if is_same else None
+    except Exception:  # it does not take the padding
+        return None
+
+
+def _describe(error: BaseException) -> str:
+    return error.problem if isinstance(error, QuorateError) else describe_exception(error)

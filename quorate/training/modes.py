@@ -1,0 +1,34 @@
+"""Notices a model that is trained in evaluation mode, where a plain loop would have called `model.train()`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.dropout import _DropoutNd
+
+from quorate.tasks import Task
+
+
+def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
+    """Return the task, with a note if a part of its model is trained without its dropout or batch statistics.
+
+    Modules keep the mode in which they were made, since their owner may want a frozen part in evaluation mode. But
+    `from_pretrained` of transformers returns a whole model in that mode.
+    """
+    name = next((name for name, module in model.named_modules() if _is_trained_in_evaluation_mode(module)), None)
+    if name is None or task.pretrained:
+        return task
+    note = (
+        f"{f'`{name}` of the model' if name else 'the model'} is trained in evaluation mode, as it was made: without"
+        " dropout, and with fixed batch statistics. For training mode, make it with `return model.train()`"
+    )
+    return task if note in task.notes else replace(task, notes=[*task.notes, note])
+
+
+def _is_trained_in_evaluation_mode(module: nn.Module) -> bool:
+    if module.training or not any(each.requires_grad for each in module.parameters()):
+        return False
+    parts = [each for each in module.modules() if each is not module and not each.training]
+    return any(isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p > 0) for each in parts)
