@@ -212,6 +212,19 @@ class DiagnosisSettings(_Settings):
     mixed: bool = False
 
 
+class SelfCheckSettings(_Settings):
+    """The comparison of a run's first step with a plain PyTorch loop.
+
+    Args:
+        enabled: Whether the comparison is made.
+        plain: What the run does without: "packing" of texts into one sequence, "accumulation" of gradients, and
+            "vectorising" of simulated workers. The self-check adds what differs from the plain loop.
+    """
+
+    enabled: bool = True
+    plain: tuple[Literal["packing", "accumulation", "vectorising"], ...] = ()
+
+
 class AdversarySettings(_Settings):
     """Which workers carry out the [attack], and what they know.
 

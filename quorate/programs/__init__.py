@@ -13,13 +13,30 @@ A program can declare a `Plan`: how it uses the ranks, known before the run star
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from functools import partial
 from inspect import signature
-from typing import Any, TypeVar
+from types import MappingProxyType
+from typing import Any, NamedTuple, TypeVar
 
 P = TypeVar("P", bound=Callable[..., Any])
+
+
+class PlainStepSetup(NamedTuple):
+    """How the self-check simulates a program whose step equals a plain loop's on the samples of all workers.
+
+    Args:
+        ranks: The number of ranks, as few as show how the program works.
+        trainers: The number of those that have samples of their own.
+        parts: The number of parts into which each of these divides its batch.
+        settings: Settings of the program, in place of the recipe's.
+    """
+
+    ranks: int
+    trainers: int
+    parts: int = 1
+    settings: Mapping[str, Any] = MappingProxyType({})
 
 
 @dataclass(frozen=True)
@@ -48,6 +65,7 @@ class Plan:
         evaluates_at_barriers: an evaluation costs messages, which change the result anywhere else.
         workload: what the ranks train, a file of `quorate.runs.workloads`; "": as `federated`, `divided` and
             `by_columns` say, by default a replicated model.
+        plain_step: how the self-check simulates a step; None if the step is not meant to equal a plain loop's.
     """
 
     trainers: int
@@ -68,6 +86,7 @@ class Plan:
     barrier: int = 1
     evaluates_at_barriers: bool = False
     workload: str = ""
+    plain_step: PlainStepSetup | None = None
 
     def __post_init__(self) -> None:
         kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}

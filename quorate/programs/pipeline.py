@@ -31,7 +31,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import PlainStepSetup, Plan, planned
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import GroupPasses, PartPasses
 from quorate.programs._pipeline_step import StageWorker
@@ -92,6 +92,7 @@ def _plan(
     if within > 1:
         shares = " : ".join(f"{each / sum(mesh.weights):.0%}" for each in mesh.weights) if mesh.shares else "equally"
         shape += f"; {within} workers divide each layer, {shares}"
+    unchanged = {"micro_batches": micro_batches, "activation_codec": UNCODED, "local_steps": 1}
     return Plan(
         copies,
         uses_point_to_point=True,
@@ -100,6 +101,7 @@ def _plan(
             ("mesh", shape),
             ("batch", f"{batch} samples a copy, in {chosen or f'{micro_batches} micro-batches'}"),
         ),
+        plain_step=PlainStepSetup(size, copies, micro_batches, unchanged),
     )
 
 

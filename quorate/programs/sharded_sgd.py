@@ -32,7 +32,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.collectives._halves import all_gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import PlainStepSetup, Plan, planned
 from quorate.programs._sharded_model import ShardedModel
 from quorate.programs._shared_gradients import averaged, require_shareable
 from quorate.programs._shares import cumulative, entries, whole_parameters
@@ -69,6 +69,7 @@ def _plan(
         fixed_size=True,
         frees_parts=shards == "parameters",
         summary=(("shards", f"{_DIVIDED[shards]}; at most {largest:.0%} of them on a worker"),),
+        plain_step=PlainStepSetup(min(size, 2), min(size, 2), settings={"shares": ()}),
     )
 
 

@@ -30,7 +30,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, for_models, planned
+from quorate.programs import PlainStepSetup, Plan, for_models, planned
 from quorate.programs._activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
@@ -49,6 +49,7 @@ def _plan(
         raise RecipeError("split learning needs a client and a server, got 1 worker", "workers = 2")
     require_activations_only("split_learning", optimizer, exchange)
     clients = "all in each step" if parallel else "one after the other"
+    together = min(size - 1, 2) if parallel else 1
     return Plan(
         size - 1,
         may_leave=frozenset(range(1, size - 1)),
@@ -58,6 +59,7 @@ def _plan(
             ("clients", f"{size - 1}, {clients}; the last rank is the server"),
             ("labels", "stay with the clients" if last else "are sent to the server"),
         ),
+        plain_step=PlainStepSetup(together + 1, together, settings={"noise": 0.0}),
     )
 
 

@@ -7,7 +7,7 @@ Source: Chen et al., "Revisiting distributed synchronous SGD", 2016, section 2.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from torch import Tensor
 
@@ -16,6 +16,7 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
+from quorate.programs import PlainStepSetup, Plan, planned
 from quorate.programs._load_balancing import LoadBalancer
 from quorate.programs._whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
@@ -24,6 +25,11 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 
+def _plan(size: int, **_: Any) -> Plan:
+    return Plan(size, plain_step=PlainStepSetup(min(size, 2), min(size, 2), settings={"load_balancing": False}))
+
+
+@planned(_plan)
 async def synchronous_sgd(
     node: Node,
     training: Training,

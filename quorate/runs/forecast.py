@@ -15,6 +15,7 @@ from quorate.runs import workloads
 from quorate.runs.energy import in_words
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.self_check import run_self_check
 from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
 from quorate.tasks.data import readable
@@ -75,8 +76,13 @@ def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
             raise
         return [("forecast", f"not known, as the task can't be loaded: {error.problem}")]
     kind.require_possible(recipe, training)
+    with _threads(recipe.simulator.threads):
+        recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=True)
+    if is_changed:
+        training = recipe.training(size, data, divided=True)
     notes = [("data", note) for note in training.task.notes]
     notes += [("loss", note) for note in describe_loss(recipe, training)]
+    notes += [("" if number else "self-check", line) for number, line in enumerate(findings.describe())]
     try:
         found = forecast(recipe, size, training)
     except NotForecast as error:

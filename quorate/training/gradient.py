@@ -287,6 +287,10 @@ class Gradient:
         counts = [self.count(parameters, each, keep=keep) for each in batches]
         return combine_counts(counts, [len(each.indices) for each in batches])
 
+    def skip_probe(self) -> None:
+        """Take the module for one that draws no random numbers, where the caller has seeded the generators."""
+        self._probed = True
+
     def adopt(self, parameters: Tensor) -> None:
         """Make the module's parameters views of a flat tensor (d,), which is not copied."""
         if parameters is not self._adopted:

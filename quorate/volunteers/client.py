@@ -28,7 +28,7 @@ from quorate.network.addresses import format_address
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
-from quorate.runs.federation.client import partitioned_training, run_with_task
+from quorate.runs.federation.client import check_client, partitioned_training, run_with_task
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
@@ -129,6 +129,7 @@ def join(
         data = _data(enrolment, offer, settings, home, log)
         torch.set_num_threads(settings.threads)
         training = partitioned_training(recipe, data, recipe.workers)
+        check_client(recipe, training, 0, log)
         server = format_address(address.host, offer.port)
         rejected = 0  # times in a row, without an accepted update
         while True:

@@ -71,7 +71,7 @@ class CohortTrainer:
             groups.setdefault(group_key(work), []).append(place)
         for places in groups.values():
             group = [works[place] for place in places]
-            trained = self._train_group(group)
+            trained = self.train_side_by_side(group)
             for place, result in zip(places, trained or self._train_one_by_one(group), strict=True):
                 results[place] = result
         return [result for result in results if result is not None]
@@ -84,7 +84,7 @@ class CohortTrainer:
             for each in self._one_by_one.results([work], result)
         ]
 
-    def _train_group(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError] | None:
+    def train_side_by_side(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError] | None:
         """Train clients with equal `group_key`; None if that must be one after another, for a reason that is kept."""
         if self.exact or works[0].accumulates:
             return None

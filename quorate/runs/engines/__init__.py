@@ -100,6 +100,8 @@ class Engine:
         Raises:
             QuorateError: if the recipe can't be run here.
         """
+        from quorate.runs.self_check import run_self_check
+
         kind = workloads.of(recipe, size)
         with readable():
             training = self.load(recipe, size, data)
@@ -108,8 +110,13 @@ class Engine:
             log(note)
         recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)
         recipe, decisions = kind.settled(recipe, size, training, simulated=self.simulated)
+        recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=self.simulated)
+        if is_changed:
+            del training  # before the next one takes its memory
+            training = self.load(recipe, size, data)
+        findings.log(log)
         facts = {"batching": None, "parameters": training.layout.numel, **run_folder.samples_of(training)}
-        facts |= run_folder.base_model_of(training)
+        facts |= run_folder.base_model_of(training) | findings.as_facts()
         return Prepared(recipe, training, facts | decisions | self.facts(recipe, size, training, log))
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:

@@ -13,6 +13,7 @@ from quorate.runs import run_folder
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.self_check import run_self_check
 from quorate.tasks.data import readable
 
 
@@ -29,8 +30,10 @@ class Federation(Engine):
         require_federated(recipe)
         with readable():
             training = training_of(recipe, data)
+        recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
+        findings.log(log)
         facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}
-        facts |= run_folder.base_model_of(training)
+        facts |= run_folder.base_model_of(training) | findings.as_facts()
         return Prepared(recipe.with_task(training.task.settled), training, facts | run_folder.skipped_of(training))
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:

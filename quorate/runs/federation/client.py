@@ -50,6 +50,7 @@ from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.self_check import run_self_check
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import facts_of, lines_of
 from quorate.tasks.data.finite import first_not_finite
@@ -167,6 +168,7 @@ async def run_client(
         if not 0 <= number < count:
             raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
         training = partitioned_training(recipe, data, count)
+    check_client(recipe, training, number, log)
     return await run_with_task(
         identity,
         recipe,
@@ -181,6 +183,17 @@ async def run_client(
         sends=sends,
         gate=gate,
     )
+
+
+def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> None:
+    """Run the self-check on a client's own samples; nothing of it is sent.
+
+    Raises:
+        SelfCheckError: if a local step differs from a plain loop's.
+    """
+    shard = training.shards[part]
+    checked = run_self_check(recipe, recipe.workers, training, simulated=False, among=shard, may_change=False)
+    checked.findings.log(log)
 
 
 def partitioned_training(recipe: Recipe, data: Path | None, count: int) -> Training:

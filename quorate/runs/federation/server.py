@@ -46,6 +46,7 @@ from quorate.runs.federation.rounds import recorded_rounds
 from quorate.runs.open_run import OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.runs.self_check import AT_CLIENTS, Findings
 
 Companion = Callable[[FederationServer], AbstractAsyncContextManager[object]]
 
@@ -212,6 +213,7 @@ async def run_server(
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
         facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_of(training)}
+        facts |= Findings(notes=[AT_CLIENTS]).as_facts()
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
     with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)

@@ -7,7 +7,7 @@ is; the number of workers and the seed are the two exceptions, because they are 
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -32,6 +32,7 @@ from quorate.core.settings import (
     PrivacySettings,
     ProcessSettings,
     RecordSettings,
+    SelfCheckSettings,
     SimulatorSettings,
     TrainingSettings,
     UnfreezeSettings,
@@ -84,8 +85,18 @@ SETTINGS: dict[str, type[BaseModel]] = {
     "early_stopping": EarlyStoppingSettings,
     "privacy": PrivacySettings,
     "diagnosis": DiagnosisSettings,
+    "self_check": SelfCheckSettings,
 }
-_OPTIONAL = ("training", "buffers", "unfreeze", "distance_correlation", "early_stopping", "privacy", "diagnosis")
+_OPTIONAL = (
+    "training",
+    "buffers",
+    "unfreeze",
+    "distance_correlation",
+    "early_stopping",
+    "privacy",
+    "diagnosis",
+    "self_check",
+)
 """Tables that a stored recipe holds only if they change something: hashes of version 0.1 don't know them."""
 _FIELDS = {"adversary": "hostile", "training": "gradients"}  # of `Recipe`, which has methods of these names
 
@@ -125,6 +136,7 @@ class Recipe:
     epochs: int | None = None
     diagnosis: DiagnosisSettings = field(default_factory=DiagnosisSettings)
     base_model: BaseIdentity | None = field(default=None, compare=False)
+    self_check: SelfCheckSettings = field(default_factory=SelfCheckSettings)
 
     def training(self, size: int, data: Path | None, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
         """Load the task, and partition its data among the ranks that train.
@@ -172,6 +184,10 @@ class Recipe:
         task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
+            if "accumulation" in self.self_check.plain:
+                training = training.model_copy(update={"accumulate": 1})
+            if "packing" in self.self_check.plain:
+                task = replace(task, model=partial(_build_unpacked, task.model))
             buffers = self.buffers if self.buffers != BufferSettings() else task.buffers
             unfreeze = self.unfreeze.first_steps or task.unfreeze
             if unfreeze:
@@ -307,7 +323,7 @@ class Recipe:
 
     def is_exact(self, size: int) -> bool:
         """Return whether a simulation computes ranks one by one, and so rounds as real processes do."""
-        chosen = self.simulator.batching
+        chosen = "exact" if "vectorising" in self.self_check.plain else self.simulator.batching
         return chosen == "exact" or (chosen == "auto" and (size <= _EXACT_UP_TO or self.needs_bits(size)))
 
     @property
@@ -348,6 +364,14 @@ class Recipe:
             program = {key: value for key, value in self.tables["program"].items() if key != "steps"}
             whole["program"] = program | {"epochs": self.epochs}
         return tomli_w.dumps(without_none(whole))
+
+
+def _build_unpacked(build: Callable[[], Any]) -> Any:
+    """Build a model that computes each text by itself, if it would pack them."""
+    model = build()
+    if hasattr(model, "use_plain_path"):
+        model.use_plain_path()
+    return model
 
 
 def load(path: Path) -> Recipe:

@@ -1,0 +1,13 @@
+"""What was compared with plain PyTorch before the first step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quorate.runs.report.markup import macros
+from quorate.runs.report.run_record import RunRecord
+
+
+def tables(record: RunRecord) -> Iterator[str]:
+    """Yield the findings."""
+    yield str(macros().section("Self-check", macros().bullets(record.facts["self_check"]["lines"])))

@@ -1,0 +1,183 @@
+"""The model and the samples of a self-check, and the plain call with which every path is compared."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.layout import Layout
+from quorate.runs.self_check.isolation import IndependentSamples, isolate
+from quorate.runs.self_check.steps import PlainStep, project
+from quorate.tasks import Data
+from quorate.training.gradient import Batch, Objective, TaskError, require_finite
+from quorate.training.optimizer import Optimizer
+from quorate.training.training import Training
+
+_DECAY = 1 / 16
+"""The share by which weight decay shrinks a parameter in the step."""
+
+
+class ChangedParameter(TaskError):
+    """The forward pass changes a frozen parameter that the run takes for a constant."""
+
+
+class Trial:
+    """One step on a few samples, which leaves a training as it was.
+
+    Args:
+        training: A training with the whole model, at its initial parameters. The trial uses its module.
+        samples: The batch.
+        optimizer: The run's optimizer; None if it is not known.
+        is_private: Whether the run uses DP-SGD, whose penalty and weight decay would hide a constant factor.
+        is_split: Whether the run computes the batch in parts, on one worker or on several.
+    """
+
+    def __init__(
+        self, training: Training, samples: Data, optimizer: Optimizer | None, *, is_private: bool, is_split: bool
+    ) -> None:
+        self.samples, self.rand = samples, training.rand.fold("self-check")
+        self.mode = IndependentSamples()
+        self.training, self._objective = training, training.gradient.objective
+        settings = training.task.training.model_copy(update={"precision": "float32", "objective": "samples"})
+        changes: dict[str, Any] = {"train": samples, "test": samples, "metrics": {}, "unfreeze": {}}
+        if is_split:
+            changes["distance_correlation"] = {}  # it is defined by the samples that are computed together
+        self.task = replace(training.task, training=settings, l2=0.0 if is_private else training.task.l2, **changes)
+        layout = training.layout
+        self._state = [name for name, _, start in layout.places if start >= layout.numel - layout.buffers]
+        self.lr = 2.0**4 if layout.dtype == torch.float16 else 2.0**16
+        self.decay = _DECAY / self.lr if _decays(optimizer) and not is_private else 0.0
+        momentum = {} if optimizer is None or optimizer.plain else {"momentum": 0.5}  # of no effect in a first step
+        self.optimizer = Optimizer("sgd", {"lr": self.lr, "weight_decay": self.decay, **momentum})
+        """An optimizer that takes the same path through the code as the run's."""
+
+    @property
+    def model(self) -> nn.Module:
+        """The task's model."""
+        return self._objective.model
+
+    @property
+    def batch(self) -> Batch:
+        """All samples in their order."""
+        return Batch(torch.arange(len(self.samples)), len(self.samples), ("forward", 0, 0), self.rand)
+
+    @contextmanager
+    def isolate(self, seed: int = 0, *, unpacked: bool = False) -> Iterator[None]:
+        """Undo what is computed in the context afterwards.
+
+        Args:
+            unpacked: A model that packs texts computes each one by itself.
+        """
+        with isolate(self._objective, seed, self._state), self.mode, torch.enable_grad():
+            self._objective.resume_training()
+            if unpacked and hasattr(self.model, "forward_plain"):
+                vars(self.model)["forward"] = self.model.forward_plain
+            yield
+
+    def take_plain_path(self, avoided: str) -> None:
+        """Do as a run does that has an entry of `plain` in [self_check]."""
+        if avoided == "accumulation":
+            self.task = replace(self.task, training=self.task.training.model_copy(update={"accumulate": 1}))
+        elif avoided == "packing":
+            cast(Any, self.model).use_plain_path()
+
+    def prepare(self, workers: int = 1, parts: int = 1) -> Training:
+        """Return a training of the same module, whose workers divide the samples; call it within `isolate`.
+
+        Args:
+            parts: The number of parts whose gradients each worker accumulates.
+        """
+        task = replace(self.task, training=self.task.training.model_copy(update={"accumulate": parts}))
+        module, state = self.model, self._state
+
+        class SameModule(Training):
+            def _model(self, device: torch.device | str) -> nn.Module:
+                return module
+
+            def _changing_buffers(self, objective: Objective) -> Collection[str]:
+                return state
+
+        prepared = SameModule(task, divide_evenly, workers, self.training.rand, self.training.initial().device)
+        prepared.gradient.skip_probe()
+        return prepared
+
+    def take_plain_step(self, seed: int = 0, *, perturbed: bool = False) -> PlainStep:
+        """Compute `loss(model(x), y).backward()` on the whole batch.
+
+        Args:
+            perturbed: Add errors of the size of rounding to the output of each layer.
+
+        Raises:
+            ChangedParameter: If the forward pass changes a parameter that the run takes for a constant.
+        """
+        layout, initial = self.training.layout, self.training.initial()
+        named, views = dict(self._objective.named_parameters()), layout.views(initial)
+        trained = {name: each for name, each in named.items() if each.requires_grad}
+        constant = {name: each for name, each in named.items() if name not in views}
+        before, frozen = project_all(trained), project_all(constant)
+        with self.isolate(seed, unpacked=True):
+            for name, parameter in trained.items():
+                parameter.grad = None
+                if name in views and parameter.data_ptr() == views[name].data_ptr():  # the run's, which are read-only
+                    parameter.data = parameter.data.clone()
+            for layer in self.model.modules() if perturbed else ():
+                layer.register_forward_hook(partial(_perturb, torch.Generator().manual_seed(0)))
+            own = {name: each.data for name, each in trained.items() if name in views}
+            try:
+                objective = Objective(self.model, self.task.loss, self.task.l2, self.task.distance_correlation)
+                loss = objective(*self.samples.take(self.batch.indices, self.rand))
+                require_finite(loss.item())
+                loss.backward()
+            finally:
+                for name, data in own.items():  # `Embedding(max_norm=...)` writes to its weights
+                    if not torch.equal(data, views[name]):
+                        data.copy_(views[name])
+            gradients = {
+                name.removeprefix("model."): None if each.grad is None else project(each.grad)
+                for name, each in trained.items()
+            }
+            after = project_all({name: each for name, each in self._objective.named_parameters() if name in constant})
+        if changed := next((name for name, each in frozen.items() if not each.allclose(after[name], 0, 0, True)), None):
+            raise ChangedParameter(
+                f"the forward pass changes the frozen parameter `{changed}`, which all simulated"
+                " workers would share and no checkpoint would hold",
+                "make it a buffer, with `register_buffer`",
+            )
+        dtypes = {each.dtype for each in named.values() if each.is_floating_point() or each.is_complex()}
+        epsilon = max(torch.finfo(each).eps for each in dtypes)
+        return PlainStep(loss.item(), before, gradients, self.lr, self.decay, epsilon)
+
+
+def _perturb(generator: torch.Generator, layer: nn.Module, inputs: Any, output: Any) -> Any:
+    if not isinstance(output, Tensor) or not output.is_floating_point() or output.layout != torch.strided:
+        return output
+    noise = torch.randn(output.shape, generator=generator).to(output)
+    return output + output * noise * torch.finfo(output.dtype).eps
+
+
+def divide_evenly(data: Data, size: int, rand: Any) -> list[Tensor]:
+    """Give each worker consecutive samples."""
+    return list(torch.arange(len(data)).tensor_split(size))
+
+
+def project_all(named: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the projections of an objective's tensors, by their names in the model."""
+    return {name.removeprefix("model."): project(each) for name, each in named.items()}
+
+
+def project_flat(layout: Layout, parameters: Tensor) -> dict[str, Tensor]:
+    """Return the projection of each parameter in a flat tensor (d,), by its name in the model."""
+    return project_all(layout.views(parameters))
+
+
+def _decays(optimizer: Optimizer | None) -> bool:
+    """Return whether an optimizer may change a parameter whose gradient is 0."""
+    if optimizer is None:
+        return False
+    return bool(optimizer.settings.get("weight_decay", optimizer.name.lower() not in ("sgd", "adam", "rmsprop")))

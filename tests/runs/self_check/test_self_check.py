@@ -1,0 +1,235 @@
+"""The self-check notices what differs from a plain loop, and changes nothing else."""
+
+import copy
+import json
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import quorate
+from quorate.core.errors import QuorateWarning
+from quorate.runs import forecast
+from quorate.runs.recipe.given import recipe_of
+from quorate.runs.report import additions, run_record
+from quorate.runs.self_check import SelfCheckError, run_self_check
+from quorate.tasks import Data, Task
+
+GENERATOR = torch.Generator().manual_seed(0)
+X, Y = torch.randn(16, 6, generator=GENERATOR), torch.randint(3, (16,), generator=GENERATOR)
+SYNCHRONOUS = {"name": "synchronous_sgd", "steps": 3, "batch": "full"}
+FEDERATED = {"name": "federated", "rounds": 1, "batch": 8}
+PIPELINE = {"name": "pipeline", "steps": 1, "batch": 8, "micro_batches": 2}
+
+
+def make_mlp(*between):
+    torch.manual_seed(1)
+    return nn.Sequential(nn.Linear(6, 64), *between, nn.ReLU(), nn.Linear(64, 3))
+
+
+def coupled_loss(output, y):
+    """The root of a mean is no mean."""
+    return ((output - 3 * y[:, None]) ** 2).mean().sqrt()
+
+
+def make_task(model=make_mlp, loss=functional.cross_entropy, data=None):
+    data = Data(X, Y) if data is None else data
+    return Task(model, loss, data, data)
+
+
+def make_tables(program=SYNCHRONOUS, **tables):
+    return {"program": program, "optimizer": {"name": "sgd", "lr": 0.1}, "diagnosis": {"trials": 0}} | tables
+
+
+def check(task, workers=1, **tables):
+    recipe = recipe_of(task, make_tables(workers=workers, **tables))
+    return run_self_check(recipe, workers, recipe.training(workers, None, divided=True), simulated=True)
+
+
+@pytest.mark.parametrize(
+    ("workers", "tables", "compared"),
+    [
+        (1, {}, "flat parameters"),
+        (1, {"training": {"accumulate": 4}}, "gradient accumulation"),
+        (2, {}, "the workers of synchronous_sgd"),
+        (2, {"simulator": {"batching": "vectorised"}}, "vectorised workers"),
+        (2, {"program": FEDERATED, "simulator": {"batching": "vectorised"}}, "hand-written passes"),
+        (2, {"program": FEDERATED, "privacy": {"example_clip_norm": 1.0}}, "the per-example gradients of DP-SGD"),
+        (2, {"program": PIPELINE}, "the divided model of pipeline"),
+        (2, {"program": PIPELINE, "mesh": {"within": 2}}, "the divided model of pipeline"),
+        (2, {"program": SYNCHRONOUS | {"name": "sharded_sgd"}}, "the workers of sharded_sgd"),
+        (2, {"program": SYNCHRONOUS | {"name": "split_learning"}}, "the divided model of split_learning"),
+    ],
+)
+def test_each_path_is_compared(workers, tables, compared):
+    _, findings, is_changed = check(make_task(), workers, **tables)
+    assert findings.equal[compared] < 1e-5
+    assert (findings.warnings, findings.notes, is_changed) == ([], [], False)
+
+
+def test_a_loss_that_couples_samples_is_computed_on_the_whole_batch(tmp_path):
+    with pytest.warns(QuorateWarning, match="with gradient accumulation, a step differs .* computed as a whole"):
+        run = quorate.run(
+            make_task(loss=coupled_loss), simulate=1, out=tmp_path / "run", **make_tables(training={"accumulate": 4})
+        )
+    model = make_mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        coupled_loss(model(X), Y).backward()
+        optimizer.step()
+    torch.testing.assert_close(run.model.state_dict(), model.state_dict())
+    assert '"accumulation"' in (tmp_path / "run" / "recipe.toml").read_text()
+    assert json.loads((tmp_path / "run" / "run.json").read_text())["self_check"]["samples"] == 4
+    assert "computed as a whole" in "".join(additions.tables(run_record.load(tmp_path / "run")))
+
+
+def test_such_a_loss_is_named_where_workers_or_examples_have_their_own():
+    (warning,) = check(make_task(loss=coupled_loss), 2).findings.warnings
+    assert "each worker computes the loss of its own samples" in warning
+    private = {"program": FEDERATED, "privacy": {"example_clip_norm": 1.0}}
+    (warning,) = check(make_task(loss=coupled_loss), 2, **private).findings.warnings
+    assert "DP-SGD averages the losses of single examples" in warning
+
+
+def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
+    recipe = recipe_of(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
+    with pytest.raises(SelfCheckError, match="no mean over the samples") as raised:
+        forecast.summary(recipe)
+    assert "micro_batches = 1" in raised.value.hint
+    assert check(make_task(loss=coupled_loss), 2, program=PIPELINE | {"micro_batches": 1}).findings.equal
+    findings = check(make_task(loss=coupled_loss), 2, program=PIPELINE, self_check={"enabled": False}).findings
+    assert findings.describe() == ["nothing was compared with plain PyTorch: [self_check] is turned off"]
+
+
+def test_a_client_refuses_what_it_would_have_to_change():
+    recipe = recipe_of(make_task(loss=coupled_loss), make_tables(FEDERATED, workers=1, training={"accumulate": 2}))
+    with pytest.raises(SelfCheckError) as raised:
+        run_self_check(recipe, 1, recipe.training(1, None), simulated=False, may_change=False)
+    assert 'plain = ["accumulation"]' in raised.value.hint
+
+
+@pytest.mark.parametrize("program", [SYNCHRONOUS, FEDERATED])
+def test_a_layer_with_a_hook_on_its_gradient_is_not_computed_wrongly_side_by_side(program):
+    def make_model():
+        model = make_mlp()
+        model[0].weight.register_hook(lambda gradient: gradient * 0)
+        return model
+
+    recipe, findings, _ = check(make_task(make_model), 2, program=program, simulator={"batching": "vectorised"})
+    is_side_by_side = {"vectorised workers", "hand-written passes"} & findings.equal.keys()
+    assert recipe.is_exact(2) or not is_side_by_side
+
+
+def test_a_fault_of_the_flat_gradient_is_refused(monkeypatch):
+    from quorate.training.gradient import Gradient
+
+    compute = Gradient.__call__
+
+    def without_last_bias(self, parameters, batch):
+        loss, gradient = compute(self, parameters, batch)
+        gradient[-3:] = 0
+        return loss, gradient
+
+    monkeypatch.setattr(Gradient, "__call__", without_last_bias)
+    with pytest.raises(SelfCheckError, match="with flat parameters, a step differs"):
+        check(make_task())
+
+
+def test_dropout_and_batch_normalisation_raise_no_alarm():
+    class Recurrent(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.lstm, self.mlp = nn.LSTM(6, 6, 2, dropout=0.5, batch_first=True), make_mlp(nn.BatchNorm1d(64))
+            self.attention = nn.TransformerEncoderLayer(6, 2, 8, dropout=0.5, batch_first=True)
+
+        def forward(self, x):
+            x = self.attention(self.lstm(x[:, None].expand(-1, 3, -1))[0])
+            return self.mlp(functional.scaled_dot_product_attention(x, x, x, dropout_p=0.5)[:, 0])
+
+    findings = check(make_task(Recurrent), 2, training={"accumulate": 2}).findings
+    assert list(findings.equal) == ["flat parameters", "gradient accumulation", "the workers of synchronous_sgd"]
+    assert (findings.warnings, len(findings.notes)) == ([], 1)
+
+
+class Noisy(nn.Module):
+    """Draws from all global generators, and keeps state in every way."""
+
+    def __init__(self):
+        super().__init__()
+        self.mlp, self.calls, self.seen = make_mlp(nn.BatchNorm1d(64)), 0, []
+
+    def forward(self, x):
+        self.calls += 1
+        self.seen.append(len(x))
+        self.last = x
+        return self.mlp(x + torch.randn_like(x) + np.random.rand() + random.random())
+
+
+def test_the_check_of_a_random_model_says_what_it_could_not_compare_and_leaves_no_trace():
+    recipe = recipe_of(make_task(Noisy), make_tables())
+    training = recipe.training(2, None)
+    model, initial = training.gradient.objective.model, training.initial().clone()
+    del model.last
+    before = copy.deepcopy(model.state_dict()), model.calls, list(model.seen)
+    generators = torch.get_rng_state(), np.random.get_state()[1].copy(), random.getstate()
+    findings = run_self_check(recipe, 2, training, simulated=True).findings
+    assert list(findings.equal) == ["flat parameters"]
+    assert "not compared with the workers of synchronous_sgd: the model or its data draw" in findings.notes[0]
+    torch.testing.assert_close(model.state_dict(), before[0], rtol=0, atol=0)
+    assert (model.calls, model.seen, hasattr(model, "last")) == (*before[1:], False)
+    assert all(each.grad is None for each in model.parameters())
+    assert torch.equal(training.initial(), initial)
+    assert torch.equal(torch.get_rng_state(), generators[0])
+    assert (np.random.get_state()[1] == generators[1]).all()
+    assert random.getstate() == generators[2]
+
+
+@pytest.mark.parametrize(("workers", "batch", "accumulate"), [(1, 1, 1), (1, 8, 1), (1, 4, 4), (2, 1, 1), (2, 8, 2)])
+def test_it_costs_at_most_two_steps_and_builds_no_second_model(workers, batch, accumulate):
+    samples, models = [], []
+
+    def make_model():
+        models.append(make_mlp())
+        models[-1].register_forward_hook(lambda module, inputs, output: samples.append(len(output)))
+        return models[-1]
+
+    tables = make_tables(SYNCHRONOUS | {"batch": batch}, training={"accumulate": accumulate})
+    recipe = recipe_of(make_task(make_model), tables)
+    training = recipe.training(workers, None)
+    samples.clear()
+    assert run_self_check(recipe, workers, training, simulated=True).findings.equal
+    assert sum(samples) <= 2 * workers * batch
+    assert max(samples) <= max(2, batch // accumulate)
+    assert len(models) == 1
+
+
+@pytest.mark.parametrize("is_time_first", [False, True])
+def test_batches_that_are_augmented_and_padded_are_compared(is_time_first):
+    class Augmented(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(X)
+
+        def __getitem__(self, index):
+            return X[index].expand(1 + index % 3, 6) + (0 if is_time_first else torch.randn(6)), Y[index]
+
+    def collate(samples):
+        x, y = zip(*samples, strict=True)
+        return nn.utils.rnn.pad_sequence(list(x), batch_first=not is_time_first), torch.stack(y)
+
+    def make_model():
+        model = make_mlp()
+        model.register_forward_pre_hook(lambda module, inputs: inputs[0].sum(0 if is_time_first else 1))
+        return model
+
+    loader = torch.utils.data.DataLoader(Augmented(), collate_fn=collate)
+    findings = check(make_task(make_model, data=loader), 2, training={"accumulate": 2}).findings
+    assert (len(findings.equal), findings.warnings, findings.notes) == (3, [], [])
+
+
+def test_a_model_that_fails_is_left_to_the_first_step():
+    findings = check(make_task(lambda: nn.Linear(5, 3))).findings
+    assert findings.notes[0].startswith("nothing was compared with plain PyTorch: RuntimeError")
