@@ -14,6 +14,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from copy import copy
 from functools import cached_property
 from math import isclose
 from typing import Any, NamedTuple, Protocol
@@ -154,6 +155,12 @@ class LossWeights:
     def __init__(self, loss: Callable[..., Any], forward: Forward, data: Data) -> None:
         self._loss, self._forward, self._data = loss, forward, data
         self._warnings = set[str]()
+
+    def fork(self) -> LossWeights:
+        """Return the same weights, for a trial whose warnings must not use up those of the run."""
+        forked = copy(self)
+        forked.terms, forked.assumed, forked._warnings = self.terms, self.assumed, set()
+        return forked
 
     @cached_property
     def terms(self) -> Sequence[Term]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
 from math import ceil
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -38,6 +38,9 @@ from quorate.training.measurement import LOSS, measure_pieces, measure_whole
 from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches
 from quorate.training.unfreezing import first_steps
+
+if TYPE_CHECKING:
+    from quorate.tasks.models.identity import BaseIdentity
 
 _BUFFER_FACTORS = {"frozen": 0.0}  # of the changes of buffers, by the task's rule; 1 under the others
 _COPIES = 4  # of the parameters, that a worker needs besides activations: a gradient, and two for the optimizer
@@ -85,13 +88,8 @@ class Training:
         self.train = task.train.to(device)
         objective = Objective(self._model(device), task.loss, task.l2, task.distance_correlation)
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
-        self.base_model = task.base_model
+        self.base_model = self._identify_base_model(objective, later)
         """What identifies the weights that are not trained, which all workers must have alike."""
-        if task.base_model is not None or not all(each.requires_grad for each in objective.parameters()):
-            from quorate.tasks.models.identity import BaseIdentity
-
-            trained_later = [name.removeprefix("model.") for name in later]
-            self.base_model = (task.base_model or BaseIdentity()).with_frozen(objective.model, trained_later)
         self.layout = Layout.of(objective, self._changing_buffers(objective), later)
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
@@ -112,6 +110,15 @@ class Training:
 
             load_weights(model, self.task.weights)
         return model.to(device)
+
+    def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> BaseIdentity | None:
+        """Return the identity of the pretrained and frozen weights; None if there are none."""
+        if self.task.base_model is None and all(each.requires_grad for each in objective.parameters()):
+            return None
+        from quorate.tasks.models.identity import BaseIdentity
+
+        names = [name.removeprefix("model.") for name in trained_later]
+        return (self.task.base_model or BaseIdentity()).with_frozen(objective.model, names)
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that training changes."""

@@ -20,6 +20,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check.steps import Step
 from quorate.runs.self_check.trial import Trial, divide_evenly, project_all, project_flat
+from quorate.runs.special_parameters import note_unused_parameters
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.training import Training
 
@@ -177,7 +178,9 @@ def step_program(trial: Trial, recipe: Recipe, size: int) -> Step:
             training = trial.prepare(trainers, trial.task.training.accumulate)
         settings = {"optimizer": trial.optimizer, "learning_rate": constant, "steps": 1, **setup.settings}
         program = partial(recipe.program, **settings, batch=len(trial.samples) // trainers)
-        exchange = Exchange().laid_out(training.layout)
+        exchange = note_unused_parameters(
+            training, recipe.tables["program"]["name"], Exchange().laid_out(training.layout)
+        )
         simulator = Simulator(setup.ranks, rand=training.rand, recorder=recorder)
         returned = simulator.run(lambda node: program(node, training, exchange))
         parameters = project_all(_join(returned)) if plan.divided else project_flat(training.layout, returned[0])

@@ -49,6 +49,7 @@ class Trial:
         if is_split:
             changes["distance_correlation"] = {}  # it is defined by the samples that are computed together
         self.task = replace(training.task, training=settings, l2=0.0 if is_private else training.task.l2, **changes)
+        self._loss_weights = training.gradient.loss_weights.fork() if is_split else None  # as found on all data
         layout = training.layout
         self._state = [name for name, _, start in layout.places if start >= layout.numel - layout.buffers]
         self.lr = 2.0**4 if layout.dtype == torch.float16 else 2.0**16
@@ -100,11 +101,16 @@ class Trial:
             def _model(self, device: torch.device | str) -> nn.Module:
                 return module
 
+            def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> None:
+                return None
+
             def _changing_buffers(self, objective: Objective) -> Collection[str]:
                 return state
 
         prepared = SameModule(task, divide_evenly, workers, self.training.rand, self.training.initial().device)
         prepared.gradient.skip_probe()
+        if self._loss_weights is not None:
+            prepared.gradient.loss_weights = self._loss_weights
         return prepared
 
     def take_plain_step(self, seed: int = 0, *, perturbed: bool = False) -> PlainStep:
