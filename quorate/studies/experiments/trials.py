@@ -32,7 +32,9 @@ from quorate.studies.experiments import workers
 TRIALS = Path("runs") / "trials"
 _FORMAT = 1
 _COMPATIBLE_VERSIONS = ("0.3.0.dev0",)
-"""Earlier releases whose trials are reused, the newest first; only those that compute the same results belong here."""
+"""Earlier releases whose trials are reused, the newest first."""
+_CORRECTED_TASKS = ("images", "language_model", "text")
+"""Tasks whose results those releases computed differently, so that their trials are run again."""
 _DIGITS = 16
 _WHY = "the run is one of an experiment"
 
@@ -119,7 +121,11 @@ def _find_folder(recipe: Recipe, whole: str, data: Path | None, digests: dict[st
         own = {name: value for name, value in fingerprints(recipe).items() if name.startswith("file")}
         digests[text] = [*(part.digest() if hasattr(part, "digest") else None for part in parts), own]
     is_private = recipe.privacy.noise_multiplier or recipe.privacy.example_clip_norm  # 0.3's epsilon may be too small
-    versions = (VERSION,) if is_private else (VERSION, *_COMPATIBLE_VERSIONS)
+    versions = (
+        (VERSION,)
+        if is_private or recipe.tables["task"]["name"] in _CORRECTED_TASKS
+        else (VERSION, *_COMPATIBLE_VERSIONS)
+    )
     keys = [to_json([_FORMAT, version, torch.__version__, digests[text], whole]) for version in versions]
     folders = [TRIALS / f"{recipe.name}-{hashlib.sha256(key.encode()).hexdigest()[:_DIGITS]}" for key in keys]
     return next((folder for folder in folders if (folder / "run.json").is_file()), folders[0])
@@ -129,8 +135,8 @@ def _warn_of_earlier_versions(folders: set[Path]) -> None:
     versions = [run_folder.read(folder)["quorate"] for folder in folders if (folder / "run.json").is_file()]
     if earlier := [version for version in versions if version != VERSION]:
         text = (
-            f"reusing {len(earlier)} of {len(folders)} runs from Quorate {', '.join(sorted(set(earlier)))}, which"
-            f" computes the same results; delete `{TRIALS}` to run them again"
+            f"reusing {len(earlier)} of {len(folders)} runs from Quorate {', '.join(sorted(set(earlier)))}; if a"
+            f' line under "Changes results" in the changelog applies to them, delete `{TRIALS}` to run them again'
         )
         warnings.warn(QuorateWarning(text), stacklevel=3)
 
