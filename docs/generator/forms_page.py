@@ -27,7 +27,7 @@ _NUMBERS = (
 )
 _DATES = (
     *("2024-05-31", "2024/05/31", "31.5.2024", "31.05.24", "31/05/2024", "5/31/2024", "5/31/24", "31-05-2024"),
-    *("31 May 2024", "31-May-2024", "31. May 2024", "May 31, 2024"),
+    *("31 May 2024", "31-May-2024", "31. May 2024", "May 31, 2024", "31-May-24", "31MAY24"),
     *("2024-05-31 12:00", "2024-05-31T12:00:00Z", "31.5.2024 12:00"),
 )
 _MISSING = (
@@ -82,7 +82,11 @@ def _files() -> list[tuple[str, str, str]]:
     words = ", ".join(f"`{word}`" for word in pattern.strip("()").split("|"))
     return [
         ("table", f"{_suffixes(('.csv', '.tsv', '.txt'))}; also compressed by gzip", "text, see below"),
-        ("table", _suffixes(workbooks.SUFFIXES), "the largest sheet, or `sheet`; numbers and dates as they are stored"),
+        (
+            "table",
+            _suffixes(workbooks.SUFFIXES),
+            "the largest visible sheet, or `sheet`; numbers and dates as they are stored",
+        ),
         ("table", _suffixes((".parquet", ".pq")), "its columns and their types"),
         ("encoding", ", ".join(_ENCODINGS), "it is written"),
         ("encoding", "any other", f"Windows-1252, with a note ({guessed}), or as `encoding` says, such as `cp1250`"),
@@ -120,9 +124,12 @@ def _columns() -> list[tuple[str, str, str]]:
         (
             "missing value",
             ", ".join(f"`{each}`" for each in _MISSING) + "; an empty cell; capitals don't count",
-            "missing",
+            "missing, unless the other categories or `not_missing` show that it is one",
         ),
         ("category", "`yes`, `Yes`, `YES`", _category(["yes"] * 3 + ["Yes", "YES"])),
+        ("category", "`term`, `term.`", _category(["term", "term", "term."])),
+        ("category", "`None` beside `Mild`", _category(["None", "Mild"])),
+        ("category", "`1_female`, `2_male`", _category(["1_female", "2_male"])),
         ("category", "`0012`, `12A`", _category(["0012", "0013", "0012", "12A"])),
     ]
 

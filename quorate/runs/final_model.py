@@ -81,13 +81,19 @@ def load_for_inputs(run: Path, data: Path | None = None, client: int | None = No
     data = _data_folder(facts, data)
     recipe = run_folder.recipe_of(run) if facts["task"] == "table" else None
     if recipe is None or not recipe.tables["task"].get("features"):
-        return _load(run, facts, data, client)
+        return _with_shapes(_load(run, facts, data, client))
     tables = {kind: table for kind, table in recipe.tables.items() if kind != "attack"}
     tables["task"] = {key: value for key, value in tables["task"].items() if key != VALIDATION}
     # The folder is still needed for its `site.toml`, which describes the columns of new rows, too.
     with without_data():
         final = _load(run, facts, data if data and data.is_dir() else None, client, replace(recipe, tables=tables))
-    return final._replace(task=replace(final.task, test=Data(final.task.train.x, final.task.train.y)))
+    return _with_shapes(final)
+
+
+def _with_shapes(final: Final) -> Final:
+    """Return a model whose test data show the shapes of inputs and targets, even if its data are absent."""
+    train = final.task.train
+    return final._replace(task=replace(final.task, test=Data(train.x, train.y))) if train.absent else final
 
 
 def _data_folder(facts: Mapping[str, Any], given: Path | None) -> Path | None:

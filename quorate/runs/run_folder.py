@@ -179,11 +179,13 @@ def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = Non
     if facts is None and not (folder / "run.json").exists():
         return recipe
     facts = facts or read(folder)
+    is_old = str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3."))
+    recipe = replace(recipe, old_reading=True) if is_old else recipe
     if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):
         return recipe
     from quorate.tasks.models.identity import BaseIdentity
 
-    base = replace(BaseIdentity.read(facts), is_old=str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3.")))
+    base = replace(BaseIdentity.read(facts), is_old=is_old)
     return replace(recipe, base_model=replace(base, from_run=base.from_run and str(folder / base.from_run)))
 
 

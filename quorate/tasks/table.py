@@ -22,16 +22,29 @@ from torch.nn import functional
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import ByName, measures
-from quorate.tasks.columns.encoding import HOLDS, Feature, input_of, inputs, target_of, targets
+from quorate.tasks.columns.encoding import (
+    HOLDS,
+    Feature,
+    build_classes,
+    holds_quantities,
+    input_of,
+    inputs,
+    list_assumptions,
+    target_of,
+    targets,
+)
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import Kind
 from quorate.tasks.columns.tables import Rows, read_rows
 from quorate.tasks.data.absent import absent, require_wanted
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.new_rows import NewRows, own_keys
 from quorate.tasks.models import own_model
+from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 
 WEIGHT_DECAY = 5.0
 """In a sum over all rows: few rows make a simple model, and many a flexible one."""
+_YEAR_200 = -646_479  # days since 1970
 
 
 def table(
@@ -66,7 +79,7 @@ def table(
             inputs and outputs.
         hidden: units of the hidden layer.
         l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of rows.
-        sheet: of a workbook; "": the largest.
+        sheet: of a workbook; "": the largest visible one.
         encoding: of a file of text, such as "cp1250"; "": it is found.
         site: the file, beside the table or in a folder above it, in which its owner describes columns.
         categories: those of some columns, by name, if they are known: with differential privacy, the names of rare ones
@@ -82,21 +95,24 @@ def table(
         DataError: if a file can't be read, a cell can mean two things, or there is no such column.
     """
     chosen, notes = tuple(map(Feature.model_validate, features)), list[str]()
+    reading = partial(use_old_reading, _needs_old_reading(chosen))
     try:
         require_wanted()
-        rows = read_rows(data, file, sheet, encoding, site)
+        with reading():
+            rows = read_rows(data, file, sheet, encoding, site)
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not chosen:
             raise
         train, held_out = absent(_width(chosen), torch.int64 if chosen[-1].categories else torch.float32, error)
     else:
-        chosen = chosen or _features(rows, target, owner, categories or {})
-        notes = [*rows.notes, _summary(rows, chosen)]
-        if test_file:
-            (train,) = _encoded(rows, chosen, owner)
-            (held_out,) = _encoded(read_rows(data, test_file, sheet, encoding, site), chosen, "")
-        else:
-            train, held_out = _encoded(rows, chosen, owner, test)
+        with reading():
+            chosen = chosen or _features(rows, target, owner, categories or {})
+            if test_file:
+                (train,) = _encoded(rows, chosen, owner)
+                (held_out,) = _encoded(read_rows(data, test_file, sheet, encoding, site), chosen, "")
+            else:
+                train, held_out = _encoded(rows, chosen, owner, test)
+            notes = [*rows.notes, *list_assumptions(rows.columns, chosen), _summary(rows, chosen)]
     l2 = WEIGHT_DECAY / len(train) if l2 is None else l2
     answer, outputs = chosen[-1], len(chosen[-1].categories) or 1
     task = Task(
@@ -108,7 +124,7 @@ def table(
         l2=l2,
         settled={"features": [each.model_dump(mode="json", exclude_defaults=True) for each in chosen], "l2": l2},
         notes=notes,
-        read_rows=lambda path: _new_rows(path, data, chosen, sheet, encoding, site, file),
+        read_rows=reading()(lambda path: _new_rows(path, data, chosen, sheet, encoding, site, file)),
     )
     if answer.categories:
         return task
@@ -117,6 +133,11 @@ def table(
         model=lambda: nn.Sequential(task.model(), _Scaled(answer.center, answer.scale)),
         loss=lambda output, y: functional.mse_loss(output / answer.scale, y / answer.scale),
     )
+
+
+def _needs_old_reading(features: Sequence[Feature]) -> bool:
+    """Return whether the run or its features are of version 0.3 or before, which centered dates on a year like 85."""
+    return is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in features)
 
 
 def _width(features: Sequence[Feature]) -> int:
@@ -162,7 +183,9 @@ def _new_rows(
         new_for=data or path.parent,
         trained_on=file if data else (),
     )
-    needed = {each.name: None if each.kind == "category" else each.kind for each in features}
+    needed: dict[str, Kind | None] = {each.name: each.kind for each in features}
+    for each in features if is_old_reading() else features[-1:]:  # classes may be numbers, in any of their forms
+        needed[each.name] = None if each.kind == "category" else each.kind
     try:
         rows = read(needed=needed)
     except DataError:  # maybe what is to be predicted is filled with something else
@@ -189,13 +212,16 @@ class _Scaled(nn.Module):
 def _features(rows: Rows, target: str, owner: str, categories: Mapping[str, Sequence[str]]) -> tuple[Feature, ...]:
     """Return how the columns of a table become inputs and, the last one, the target."""
     known = {rows.columns.spelt(name) for name in (target, owner) if name}
+    given = {rows.columns.spelt(name): tuple(sorted(each)) for name, each in categories.items()}
     others = [column for name, column in rows.columns.items() if name not in known]
+    others = [each.with_categories(given[each.name]) if each.name in given else each for each in others]
     found = [each for each in map(input_of, others) if each is not None]
     if not found:
         raise DataError(f"no column besides `{target}` holds numbers or categories that differ", "name another file")
-    found.append(target_of(rows.columns[target]))
-    given = {rows.columns.spelt(name): {"categories": tuple(sorted(each))} for name, each in categories.items()}
-    return tuple(each.model_copy(update=given.get(rows.columns.spelt(each.name))) for each in found)
+    found = [each.model_copy(update={"categories": given[each.name]}) if each.name in given else each for each in found]
+    answer = rows.columns[target]
+    is_listed = answer.name in given and not holds_quantities(answer)
+    return *found, build_classes(answer.name, given[answer.name]) if is_listed else target_of(answer)
 
 
 def _encoded(rows: Rows, features: Sequence[Feature], owner: str, test: float | None = None) -> list[Data]:
@@ -230,6 +256,6 @@ def _summary(rows: Rows, features: Sequence[Feature]) -> str:
     used = {each.name for each in features}
     out = [f"`{name}`" for name in rows.columns if name not in used]
     more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""
-    without = rows.columns[features[-1].name].values.null_count()
+    without = rows.columns[features[-1].name].with_categories(features[-1].categories).values.null_count()
     more += f"; left out {without:,} rows without `{features[-1].name}`" if without else ""
     return f"{len(rows):,} rows, `{features[-1].name}` from {counts}{more}"

@@ -14,20 +14,23 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core.errors import DataError, RecipeError
+from quorate.core.errors import DataError, MissingFile, RecipeError
+from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
-from quorate.tasks.columns import measures
-from quorate.tasks.columns.encoding import Feature, classified
+from quorate.tasks.columns import ByName, measures
+from quorate.tasks.columns.encoding import Feature, build_classes, classified, list_assumptions
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.labelled_files import in_folders, labelled
+from quorate.tasks.data.new_rows import NewRows, own_keys
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT, open_file
 
@@ -51,6 +54,7 @@ def text(
     length: int = 256,
     model: str = "words",
     width: int = 32,
+    classes: Annotated[Sequence[str], ADDED] = (),
     features: Sequence[Mapping[str, Any]] = (),
 ) -> Task:
     """Classify texts.
@@ -67,7 +71,9 @@ def text(
         model: "words"; a pretrained one of `transformers`, such as "distilbert/distilbert-base-uncased"; or your own
             function: "net.py:Net" is called with the number of different tokens, and that of classes.
         width: of the vectors of "words".
-        features: the classes; (): decided by the data, and stored with the run.
+        classes: the names of all classes; (): those that the data have. With them, a site of a federation may lack
+            some, and its server needs no data.
+        features: the classes as a run stores them; (): they follow from `classes`, or from the data.
 
     Returns:
         A task with x (n, tokens), int64, filled up by 0 or the padding of the pretrained model, and y (n,), int64.
@@ -79,17 +85,33 @@ def text(
     if not 1 <= length <= 2**16:
         raise RecipeError(f"`length` is a number of tokens from 1 to {2**16}; got {length}", "length = 256")
     tokens, padding = (words, 0) if model == "words" or ":" in model else _pretrained_tokens(model, length)
-    given = _in_table(data, file, column, target) if file else _in_files(data, folder)
-    answer, y, places = classified(given.labels, next(map(Feature.model_validate, features), None))
-    x = _encoded(given, places, tokens, padding, length)
-    whole = Data(x, y).set_origins(given.labels.origins, places)
-    if test_file:
-        others = _in_table(data, test_file, column, target)
-        _, y_test, places = classified(others.labels, answer)
-        x_test = _encoded(others, places, tokens, padding, x.shape[1], exact=True)
-        train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
+    known = next(map(Feature.model_validate, features), None)
+    known = known or (build_classes(target if file else "folder", classes) if classes else None)
+    try:
+        given = _in_table(data, file, column, target, known) if file else _in_files(data, folder)
+    except MissingFile as error:  # a server knows the classes from the recipe, and a trained model from its run
+        if known is None:
+            hint = 'the server of a federation needs no data with classes = ["...", "..."] in [task]'
+            raise MissingFile(error.problem, "; ".join(filter(None, (error.hint, hint)))) from error
+        answer, notes = known, list[str]()
+        x, y = torch.zeros(0, length, dtype=torch.int64), torch.zeros(0, dtype=torch.int64)
+        train: Data = AbsentData(x, y, error)
+        held_out = Data(x, y)
     else:
-        train, held_out = (Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test))
+        answer, y, places = classified(given.labels, known)
+        x = _encoded(given, places, tokens, padding, length)
+        whole = Data(x, y).set_origins(given.labels.origins, places)
+        if test_file:
+            others = _in_table(data, test_file, column, target, answer)
+            _, y_test, places = classified(others.labels, answer)
+            x_test = _encoded(others, places, tokens, padding, x.shape[1], exact=True)
+            train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
+        else:
+            train, held_out = (
+                Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test)
+            )
+        notes = [*given.notes, *list_assumptions(ByName({answer.name: given.labels}), [answer])]
+        notes.append(f"{len(x):,} texts of {len(answer.categories)} classes, up to {x.shape[1]} tokens each")
     return Task(
         model=partial(_build, model, len(answer.categories), width, recipe_folder, padding),
         loss=functional.cross_entropy,
@@ -97,8 +119,28 @@ def text(
         test=held_out,
         metrics=measures.of_classes(answer.categories),
         settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)], "length": x.shape[1]},
-        notes=[*given.notes, f"{len(x):,} texts of {len(answer.categories)} classes, up to {x.shape[1]} tokens each"],
+        notes=notes,
+        read_rows=partial(_read_new_rows, data, file, column, answer, tokens, padding, x.shape[1]),
     )
+
+
+def _read_new_rows(
+    data: Path | None,
+    file: str | Sequence[str],
+    column: str,
+    answer: Feature,
+    tokens: Callable[[str], list[int]],
+    padding: int,
+    length: int,
+    path: Path,
+) -> NewRows:
+    """Read the texts of a table for which a trained model predicts, with their keys."""
+    folder, trained_on = (data, file) if data else (path.parent, ())
+    rows = read_rows(path.parent, path.name, new_for=folder, needed={column: "text"}, trained_on=trained_on)
+    texts = rows.columns[column]
+    given = _Texts(texts.values.to_list(), texts, ())
+    x = _encoded(given, torch.arange(len(rows)), tokens, padding, length, exact=True)
+    return NewRows(x, None, *own_keys(rows.columns, [column, answer.name]), answer.categories, logits=True)
 
 
 class _Texts(NamedTuple):
@@ -109,9 +151,12 @@ class _Texts(NamedTuple):
     notes: Sequence[str]
 
 
-def _in_table(data: Path | None, file: str | Sequence[str], column: str, target: str) -> _Texts:
+def _in_table(data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None) -> _Texts:
     """Return the texts of a table's column."""
-    return _Texts(*labelled(read_rows(data, file, texts=[column]), column, target))
+    rows = read_rows(data, file, texts=[column])
+    if known is not None:
+        rows.columns[rows.columns.spelt(target)] = rows.columns[target].with_categories(known.categories)
+    return _Texts(*labelled(rows, column, target))
 
 
 def _in_files(data: Path | None, folder: str) -> _Texts:
@@ -157,6 +202,8 @@ def _encoded(
     Raises:
         DataError: if they take too much memory.
     """
+    if not len(places):
+        raise DataError("no row has both a text and a class", "name other columns as `column` and `target`")
     found = [tokens(given.texts[place] or "")[:length] for place in places.tolist()]
     longest = length if exact else max(1, *map(len, found))
     if len(found) * longest * 8 > LIMIT:

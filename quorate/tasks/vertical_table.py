@@ -20,13 +20,14 @@ from quorate.tasks import Task, accuracy
 from quorate.tasks.columns import ByName, Table
 from quorate.tasks.columns.encoding import as_text, places_of
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind
+from quorate.tasks.columns.settings import Kind, to_write
 from quorate.tasks.columns.tables import SITE, files_of, find_mapping, read_columns, read_rows
 from quorate.tasks.data.new_rows import NewRows, own_keys
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import keys_of
 from quorate.tasks.readers.lines import excerpt
+from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
 from quorate.tasks.vertical.binned import BinnedColumns
 from quorate.tasks.vertical.encoding import Encoding, encoding_of
@@ -67,7 +68,7 @@ def vertical_table(
         test: share of the rows that is kept for the evaluation.
         bins: number of inputs into which each column is encoded.
         hidden: outputs of each party's layer, which it sends, and units of the layer above.
-        sheet: of a workbook; "": the largest.
+        sheet: of a workbook; "": the largest visible one.
         encoding: of a file of text, such as "cp1250"; "": it is found.
         site: the file, beside a table or in a folder above it, in which its owner describes columns.
 
@@ -88,6 +89,7 @@ def vertical_table(
     first, encodings, labels = next(iter(columns)), dict[str, dict[str, Encoding]](), list[str]()
     notes = list[str]()  # which reading extends
 
+    @use_old_reading(is_old_reading())
     def read(party: str) -> PartyTable:
         (path,) = _files(data, file, party)
         needed: dict[str, Kind | None] = {name: "text" if name in (text or ()) else None for name in columns[party]}
@@ -97,6 +99,8 @@ def vertical_table(
             path, settings, needed, "ignore", encoding=encoding, sheet=sheet, header=header or (), site=site
         )
         notes.extend(f"{path.name}: {note}" for note in table.notes)
+        assumed = [each for each in cells.values() if each.kind == "category" or "two digits" in each.note]
+        notes.extend(f"`{each.name}`: {each.note}" for each in assumed if each.note)
         if len(table) > LIMIT // (4 * bins * max(1, len(columns[party]))):
             raise DataError(f"`{path}` has {len(table)} rows, which take too much memory", "a smaller `bins`")
         encodings[party] = {name: encoding_of(cells[name], bins) for name in columns[party]}
@@ -111,6 +115,7 @@ def vertical_table(
     if get_gate() is not None:  # a site refuses and records files when it loads the task, and not later
         _ = [tables[party] for party in tables.here]
 
+    @use_old_reading(is_old_reading())
     def new_rows(path: Path) -> NewRows:
         """Read the columns of all parties from one table, and encode them as those of the training data."""
         tables.require_all()
@@ -243,8 +248,11 @@ def _classes(table: Table, column: Column, classes: int) -> list[str]:
     texts = as_text(column)
     if texts.null_count():
         row = table.place(int(texts.is_null().arg_true()[0]))
+        marker = None if column.markers is None else column.markers.filter(texts.is_null())[0]
+        setting = to_write(f'not_missing = ["{marker}"]', column.name, SITE)
+        more = f"; if `{marker}` is a class, {setting}" if marker else ""
         raise DataError(
-            f"`{table.path}`: row {row} has no label in `{column.name}`", "fill it in, or leave out the row"
+            f"`{table.path}`: row {row} has no label in `{column.name}`", f"fill it in, or leave out the row{more}"
         )
     different = texts.unique(maintain_order=True)
     if len(different) != classes:
@@ -259,5 +267,7 @@ def _classes(table: Table, column: Column, classes: int) -> list[str]:
 
 def _places(column: Column, labels: Sequence[str]) -> Tensor:
     """Return the classes (n,) of the rows; -1 for a missing or unknown label."""
-    places = places_of(as_text(column), {label: place for place, label in enumerate(labels)}, -1)
+    places = places_of(
+        as_text(column.with_categories(labels)), {label: place for place, label in enumerate(labels)}, -1
+    )
     return torch.from_numpy(places.fill_null(-1).to_numpy().copy())

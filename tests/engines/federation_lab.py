@@ -118,7 +118,9 @@ def create_identities(folder: Path, clients: int) -> Path:
 
 
 @asynccontextmanager
-async def lab(folder: Path, chosen: Recipe, identities: Path, port: int = 0) -> AsyncIterator[Lab]:
+async def lab(
+    folder: Path, chosen: Recipe, identities: Path, port: int = 0, data: Path | None = None
+) -> AsyncIterator[Lab]:
     """Run a server while the context lasts."""
     listening: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     log: list[str] = []
@@ -135,6 +137,7 @@ async def lab(folder: Path, chosen: Recipe, identities: Path, port: int = 0) -> 
         chosen,
         ServerIdentity.load(identities),
         f"127.0.0.1:{port}",
+        data=data,
         log=log.append,
         on_listening=listening.set_result,
         companion=companion,

@@ -139,7 +139,7 @@ async def agree(
     """
     from quorate.tasks.columns.counting import settled
     from quorate.tasks.columns.deviations import LEAST_SITES
-    from quorate.tasks.columns.shared import refined
+    from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refined, sharpen
 
     wanted, sites = int(recipe.tables["program"]["cohort"]), _Sites(recipe, identity, log)
     deviation(recipe, 0)  # or say now that sites can't agree
@@ -185,9 +185,43 @@ async def agree(
         raise
     for hidden in [name for name in before if name not in {each.name for each in columns}]:
         log(Problem(f"left out column `{hidden}`: noise hides its range, as the sites have too few rows"))
-    found = settled(columns, await total(columns), noise(columns))
+    counts = await total(columns)
+    for _ in range(0 if noise(columns) else RECOUNTS):  # with noise, each count is charged
+        if (sharper := sharpen(columns, counts)) is None:
+            break
+        columns, counts = sharper, await total(sharper)
+    found = settled(columns, counts, noise(columns))
+    if (l2 := recipe.tables["task"].get("l2")) is not None:
+        found["l2"] = l2
+    hidden_scales = find_hidden_scales(columns, counts, noise(columns))
+    if (problem := _find_problem(found["features"], columns[-1].name, hidden_scales)) is not None:
+        async with sites.listening(address):
+            await sites.refuse(problem)
+        raise problem
+    for name in hidden_scales:
+        log(Problem(f"column `{name}` only tells whether a row has its most frequent number: noise hides the others"))
     log(f"agreed on {len(found['features'])} columns: {', '.join(each['name'] for each in found['features'])}"[:500])
     return recipe.with_task(found), address
+
+
+def _find_problem(features: Sequence[Mapping[str, Any]], target: str, hidden: Sequence[str]) -> DataError | None:
+    """Return why no model can be trained with the features of all sites; None if one can.
+
+    Args:
+        hidden: the columns whose scale noise has hidden.
+    """
+    if target in hidden:
+        return DataError(
+            f"column `{target}` can't be predicted: noise hides the range of all but its most frequent number",
+            "a lower `count_noise_multiplier` in [privacy], which raises epsilon; or copy [[task.features]] from the"
+            " recipe.toml of a run on public or simulated rows",
+        )
+    if len(features) < 2:
+        return DataError(
+            f"no column besides `{target}` holds numbers or categories that differ, and that all sites have",
+            'agree on the columns, or write from = "..." for them in site.toml',
+        )
+    return None
 
 
 class _Sites:
@@ -233,12 +267,15 @@ class _Sites:
         Raises:
             QuorateError: if their data don't fit together; the clients are informed.
         """
+        from quorate.tasks.columns import normal
         from quorate.tasks.columns.shared import merged
 
         self._answer = Answer(state="wait")
         await self._until(self._columns, wanted)
         try:
-            return merged(list(self._columns.values()), noisy=deviation(self._recipe, 1) > 0)
+            task, owners = self._recipe.tables["task"], [self._columns[number] for number in sorted(self._columns)]
+            has_classes = normal(task.get("target", "")) in map(normal, task.get("categories") or ())
+            return merged(owners, deviation(self._recipe, 1) > 0, has_classes)
         except QuorateError as error:
             await self.refuse(error)
             raise

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -113,6 +114,7 @@ class Recipe:
         tables: the recipe's parts, defaults filled in.
         epochs: in place of the program's `steps`, until the number of samples is known; see `with_steps`.
         base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
+        old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then.
     """
 
     name: str
@@ -137,6 +139,7 @@ class Recipe:
     diagnosis: DiagnosisSettings = field(default_factory=DiagnosisSettings)
     base_model: BaseIdentity | None = field(default=None, compare=False)
     self_check: SelfCheckSettings = field(default_factory=SelfCheckSettings)
+    old_reading: bool = field(default=False, compare=False)
 
     def training(self, size: int, data: Path | None, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
         """Load the task, and partition its data among the ranks that train.
@@ -181,7 +184,12 @@ class Recipe:
         return dense
 
     def _load(self, data: Path | None) -> Any:
-        task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
+        with ExitStack() as stack:
+            if self.old_reading:
+                from quorate.tasks.readers.old_reading import use_old_reading
+
+                stack.enter_context(use_old_reading(True))
+            task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
             if "accumulation" in self.self_check.plain:

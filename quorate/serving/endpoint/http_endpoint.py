@@ -96,6 +96,9 @@ class Handler(RequestHandler):
             return endpoint.metrics()
         if endpoint.service is None:
             raise Refused(HTTPStatus.NOT_FOUND, "this tier takes requests from other tiers only", "GET /metrics")
+        if (rows := request_body.find_rows(body)) is not None:
+            answer, labels = endpoint.service.predict_rows(rows)
+            return described(answer) | ({} if labels is None else {"label": labels})
         return described(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
 
     def refuse(self, refused: Refused) -> None:

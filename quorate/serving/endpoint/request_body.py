@@ -51,6 +51,17 @@ def read(body: bytes, most: int, floating: bool) -> Tensor:
     return x
 
 
+def find_rows(body: bytes) -> Any:
+    """Return the `rows` of a request in JSON that has no `x`; None for every other request."""
+    if not body.lstrip().startswith(b"{") or b'"rows"' not in body:
+        return None
+    try:
+        held = json.loads(body, parse_constant=_refuse_constant)
+    except (ValueError, RecursionError):  # `read` says why
+        return None
+    return None if "x" in held else held.get("rows")
+
+
 def _inputs(body: bytes, most: int, floating: bool) -> Tensor:
     if body.startswith(b"PK"):
         return _in_npz(body, most)

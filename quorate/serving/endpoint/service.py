@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import TimeoutError as FutureTimeout
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, RunError
-from quorate.runs import final_model
+from quorate.core.errors import DataError, QuorateError, RunError
+from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
 from quorate.serving.tiers.answer import Answer, joined
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
@@ -42,6 +42,18 @@ class Prediction(NamedTuple):
     seconds: float
 
 
+def _require_encoded(x: Tensor) -> None:
+    """Refuse inputs that the task `table` can't have made, such as the values of its columns."""
+    from quorate.serving.endpoint.table_rows import EXAMPLE
+    from quorate.tasks.columns.encoding import LIMIT
+
+    if x.numel() and (largest := float(x.abs().max())) > LIMIT * 1.001:
+        raise DataError(
+            f"`x` holds {largest:g}, but takes encoded columns, from -{LIMIT:g} to {LIMIT:g}",
+            f"send the values by name: {EXAMPLE}",
+        )
+
+
 class Service:
     """Answers requests; threads may share it.
 
@@ -60,6 +72,7 @@ class Service:
         self._compute, self.latencies = compute, Latencies()
         self.floating = isinstance(x, Tensor) and x.is_floating_point()
         """Whether the model takes inputs of floating point."""
+        self._is_table = (final.run / "run.json").exists() and run_folder.read(final.run)["task"] == "table"
         self._batcher = Batcher(self._computed, settings)
 
     def waiting(self) -> int:
@@ -77,6 +90,8 @@ class Service:
         began = time.monotonic()
         try:
             x = final_model.checked_inputs(self._final, x)
+            if self._is_table:
+                _require_encoded(x)
             future = self._batcher.submit(x, len(x))
             answer = future.result(_SECONDS)
         except Busy:
@@ -92,6 +107,24 @@ class Service:
         seconds, place = time.monotonic() - began, joined(answer.places)
         self.latencies.answered(place, seconds)
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
+
+    def predict_rows(self, rows: Any) -> tuple[Prediction, list[str] | None]:
+        """Return the answer for rows with values by column name, and the names of its classes, if it has some.
+
+        Raises:
+            QuorateError: as `predict`; or if the task reads no tables, or the rows don't fit its columns.
+        """
+        try:
+            if self._final.task.read_rows is None:
+                raise DataError("this model's task reads no rows of a table", '{"x": [[0.5, 1.0, ...], ...]}')
+            from quorate.serving.endpoint.table_rows import encode_rows
+
+            found = encode_rows(rows, self._final.task.read_rows)
+        except QuorateError:
+            self.latencies.failed()
+            raise
+        answer = self.predict(found.x)
+        return answer, [found.classes[each] for each in answer.prediction.tolist()] if found.classes else None
 
     def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])

@@ -7,8 +7,8 @@ refuse what could mean two things, and name the row, the column and what to writ
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -24,6 +24,8 @@ MISSING = (
     r"|#(?:n/?a|null!|div/0!|value!|ref!|name\?|num!))$"
 )
 """A pattern of how people and programs write a missing value."""
+UNCOMPUTED = "(formula without a value)"
+"""The text of a cell whose formula no spreadsheet program has computed."""
 
 
 T = TypeVar("T")
@@ -72,11 +74,13 @@ class Cells:
         text: (n,), strings, or an Enum of them if many are equal; null where a cell is empty, a number or a date.
         numbers: (n,), the cells that a file stores as numbers; null elsewhere, and None for files of text.
         dates: (n,), the cells that a file stores as dates, in days since 1970; the same.
+        markers: (n,), the cells that were taken for missing values by `MISSING`; null elsewhere, and None without any.
     """
 
     text: pl.Series
     numbers: pl.Series | None = None
     dates: pl.Series | None = None
+    markers: pl.Series | None = None
 
     def __len__(self) -> int:
         return len(self.text)
@@ -90,13 +94,22 @@ class Cells:
 
     def take(self, rows: pl.Series) -> Cells:
         """Return the cells of some rows."""
-        numbers, dates = (None if each is None else each.gather(rows) for each in (self.numbers, self.dates))
-        return Cells(self.text.gather(rows), numbers, dates)
+        others = (self.numbers, self.dates, self.markers)
+        return Cells(self.text.gather(rows), *(None if each is None else each.gather(rows) for each in others))
 
     def without(self, missing: pl.Series) -> Cells:
         """Return the cells of which some, (n,), are missing."""
-        numbers, dates = (None if each is None else each.set(missing, None) for each in (self.numbers, self.dates))
-        return Cells(self.text.set(missing, None), numbers, dates)
+        others = (self.numbers, self.dates, self.markers)
+        return Cells(
+            self.text.set(missing, None), *(None if each is None else each.set(missing, None) for each in others)
+        )
+
+    def with_categories(self, markers: Collection[str]) -> Cells:
+        """Return the cells with some markers of missing values as texts again."""
+        if self.markers is None or not markers:
+            return self
+        texts = self.markers.set(~self.markers.is_in(list(markers)).fill_null(False), None)
+        return replace(self, text=self.text.cast(pl.String).fill_null(texts))
 
     def written(self) -> pl.Series:
         """Return all cells as text, (n,), whole numbers without a decimal point."""

@@ -53,7 +53,9 @@ def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) ->
     for each in columns:
         own = known.get(each.name, ColumnSettings())
         written = own.model_dump(mode="json", exclude_defaults=True, by_alias=True)
-        found[each.name] = {"kind": each.kind, **({"unit": each.unit} if each.unit else {}), **written}
+        # `kind = "category"` would tell the spellings apart that were read as one.
+        kind = {} if each.kind == "category" and " as `" in each.note else {"kind": each.kind}
+        found[each.name] = {**kind, **({"unit": each.unit} if each.unit else {}), **written}
     return {"columns": found}
 
 

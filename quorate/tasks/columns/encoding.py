@@ -7,7 +7,8 @@ section 3.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal, cast
 
@@ -18,17 +19,21 @@ from pydantic import BaseModel, ConfigDict
 from torch import Tensor
 
 from quorate.core import limits
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import meanings, to_write
+from quorate.tasks.columns.settings import meanings, to_write, toml_key
+from quorate.tasks.columns.spellings import find_similar, fold_spelling
+from quorate.tasks.readers.old_reading import is_old_reading
 
 MOST_CATEGORIES = 32
 """The most frequent categories have an entry each, and all others one together."""
 MOST_CLASSES = 100
 FEW = 20
 """Distinct whole numbers up to which a target holds classes."""
-_LIMIT = 3.0
+_DOUBTFUL = 0.2  # share of a target's rows from which on a marker such as `NA` may be a class
+LIMIT = 3.0
+"""No input is larger than this, or smaller than its negative."""
 _FAR = 1e6  # where the limit is reached
 _BLOCK = 1 << 14  # rows whose inputs fit into a processor's cache
 HOLDS = {
@@ -73,7 +78,8 @@ def input_of(column: Column) -> Feature | None:
     if column.kind == "category":
         names = _names(present)
         chosen = tuple(sorted(names[:MOST_CATEGORIES]))
-        return Feature(name=column.name, kind="category", categories=chosen) if len(names) > 1 else None
+        differs = len(names) > 1 or 0 < len(present) < len(column.values)  # such as a tick, or none
+        return Feature(name=column.name, kind="category", categories=chosen) if differs else None
     if column.kind not in ("number", "date") or not len(present):
         return None
     low, center, high = (cast(float, present.quantile(share, "linear")) for share in (0.25, 0.5, 0.75))
@@ -91,14 +97,91 @@ def target_of(column: Column) -> Feature:
         DataError: if it has a single value, or too many different texts.
     """
     present = column.values.drop_nulls()
-    if column.kind == "number" and not (present.n_unique() <= FEW and bool((present == present.floor()).all())):
+    if holds_quantities(column):
         center, scale = float(np.mean(present.to_numpy())), float(np.std(present.to_numpy()))
         return Feature(name=column.name, kind="number", center=center, scale=scale)
+    require_clear_markers(column)
     classes = _names(as_text(column).drop_nulls())
     if not 1 < len(classes) <= MOST_CLASSES or column.kind not in ("number", "category"):
         found = f"{len(classes)} different values" if len(classes) != 1 else "the same value in all rows"
         raise DataError(f"column `{column.name}` can't be predicted: it holds {found}", "name another `target`")
-    return Feature(name=column.name, kind="category", categories=tuple(sorted(classes, key=_order)))
+    return Feature(name=column.name, kind="category", categories=sort_classes(classes))
+
+
+def holds_quantities(column: Column) -> bool:
+    """Return whether a target holds numbers other than a few whole ones, which are classes."""
+    present = column.values.drop_nulls()
+    return column.kind == "number" and not (present.n_unique() <= FEW and bool((present == present.floor()).all()))
+
+
+def sort_classes(names: Iterable[str]) -> tuple[str, ...]:
+    """Return classes in the order of a model's outputs: numbers by size, and then texts."""
+    return tuple(sorted(names, key=_order))
+
+
+def _count_markers(column: Column) -> list[tuple[str, int]]:
+    """Return the markers that were read as missing values with their numbers of rows, the most frequent first."""
+    if column.markers is None:
+        return []
+    counts = column.markers.filter(column.values.is_null()).drop_nulls().rename("name").value_counts().rows()
+    return sorted(counts, key=lambda each: (-each[1], each[0]))
+
+
+def require_clear_markers(target: Column) -> None:
+    """Refuse a column of classes in which so many rows have a word such as `NA` that it may be a class.
+
+    Raises:
+        DataError: with the settings for both meanings.
+    """
+    for marker, rows in [] if is_old_reading() else _count_markers(target):
+        is_word = marker.replace("/", "").isalpha() or set(marker) == {"-"}
+        if is_word and rows >= max(2, _DOUBTFUL * len(target.values)):
+            listed = json.dumps([marker])
+            raise DataError(
+                f"{rows:,} of {len(target.values):,} rows have `{marker}` as `{target.name}`, which can be a class or a"
+                " missing value",
+                to_write(
+                    f"not_missing = {listed} for a class, or missing = {listed} to leave out these rows,",
+                    target.name,
+                    "site.toml",
+                ),
+            )
+
+
+def list_assumptions(columns: ByName[Column], features: Sequence[Feature]) -> list[str]:
+    """Return notes on how the columns that a model uses were read; the last feature is the target."""
+    used = [columns[each.name] for each in features]
+    notes = [
+        f"`{each.name}`: {each.note}"
+        for each in used
+        if each.note and (each.kind == "category" or "two digits" in each.note)
+    ]
+    name, classes = features[-1].name, features[-1].categories
+    if classes and (markers := [marker for marker, _ in _count_markers(used[-1].with_categories(classes))]):
+        setting = to_write(f"not_missing = {json.dumps(markers[:1], ensure_ascii=False)}", name, "site.toml")
+        notes.append(f"`{name}`: read `{markers[0]}` as a missing value; if it is a class, {setting}")
+    if similar := find_similar(classes):
+        setting = to_write(
+            f"values = {{{toml_key(similar[1])} = {json.dumps(similar[0], ensure_ascii=False)}, ...}}",
+            name,
+            "site.toml",
+        )
+        notes.append(f"`{name}`: `{similar[0]}` and `{similar[1]}` are two classes; if they are one, {setting}")
+    return notes
+
+
+def build_classes(name: str, classes: Sequence[str]) -> Feature:
+    """Return the target with the classes that a recipe lists.
+
+    Raises:
+        RecipeError: if there are not at least two, or one is listed twice.
+    """
+    if len(classes) < 2 or len(set(classes)) < len(classes):
+        raise RecipeError(
+            f"the classes of `{name}` must be at least two different names; got {list(classes)}",
+            'list each class once, as in ["no", "yes"]',
+        )
+    return Feature(name=name, kind="category", categories=sort_classes(classes))
 
 
 def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | None = None) -> Tensor:
@@ -135,7 +218,7 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
         out.copy_(values == torch.arange(len(out))[:, None])
         return
     numbers = out[0].copy_((values - feature.center) / feature.scale).nan_to_num_(0.0).clamp_(-_FAR, _FAR)
-    numbers /= (numbers / _LIMIT).square_().add_(1).sqrt_()
+    numbers /= (numbers / LIMIT).square_().add_(1).sqrt_()
     if feature.missing:
         out[1] = values.isnan()
 
@@ -152,11 +235,12 @@ def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
         return _tensor(column.values.fill_null(0.0)).float()[rows], rows
     y = _tensor(_places(column, feature))
     if bool((y == len(feature.categories)).any()):
-        unknown = set(as_text(column).drop_nulls().unique()) - set(feature.categories)
+        unknown = set(as_text(column).filter(pl.Series((y == len(feature.categories)).numpy())))
         raise DataError(
             f"column `{feature.name}` has `{min(unknown)}`, which is none of the classes"
             f" {', '.join(f'`{each}`' for each in feature.categories[:10])}",
-            to_write(meanings(sorted(unknown), feature.categories), feature.name, "site.toml"),
+            to_write(meanings(sorted(unknown), feature.categories), feature.name, "site.toml")
+            + "; or list all classes in the recipe",
         )
     rows = (y >= 0).nonzero()[:, 0]
     return y[rows], rows
@@ -177,6 +261,8 @@ def classified(labels: Column, feature: Feature | None = None) -> tuple[Feature,
 def _fitting(columns: ByName[Column], feature: Feature) -> Column:
     """Return the column that a feature describes."""
     column = columns[feature.name]
+    if feature.kind == "category":
+        column = column.with_categories(feature.categories)
     if not column.values.null_count() < len(column.values):  # an empty column is of every kind
         dtype = pl.String if feature.kind == "category" else pl.Float64
         return replace(column, values=pl.Series([None] * len(column.values), dtype=dtype))
@@ -197,7 +283,7 @@ def _places(column: Column, feature: Feature) -> pl.Series:
 def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -> pl.Series:
     """Return the place of each text, (n,), Int64, null for null.
 
-    Texts of new rows may have other capitals and blanks than the known ones, and whole numbers a decimal point.
+    Texts of new rows may be other spellings of the known ones; see `alike`.
 
     Args:
         others: the place of unknown texts; None: they have none.
@@ -214,6 +300,9 @@ def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -
 
 def alike(texts: pl.Series) -> pl.Series:
     """Return texts without the differences between spellings that mean the same."""
+    if not is_old_reading():
+        plain = pl.Series([None if each is None else fold_spelling(each) for each in texts], dtype=pl.String)
+        return plain.str.replace(r"^(-?\d+)(?:\.0+|(\.\d*?[1-9])0+)$", "$1$2")  # numbers lose their last zeros
     plain = texts.str.to_lowercase().str.strip_chars().str.replace_all(r"\s+", " ")
     return plain.str.replace(r"^(-?\d+)\.0$", "$1")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -19,6 +20,7 @@ from quorate.tasks.columns.parquet_footer import read_sizes
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file, out_of_memory
+from quorate.tasks.readers.old_reading import is_old_reading
 
 _LAST = 5  # rows below a table, at most
 _MANY = 1 << 14  # rows that show whether a column has few different texts
@@ -35,7 +37,7 @@ def read(
 
     Args:
         encoding: of a file of text, if it isn't found.
-        sheet: of a workbook; "": the largest.
+        sheet: of a workbook; "": the largest visible one.
         header: the names of all columns, in their order, if the file may have none.
         is_code: whether each character of a column counts, as in keys: then only empty cells are missing values.
 
@@ -157,14 +159,18 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     )
     if not columns:
         return table
-    filled = pl.select(pl.any_horizontal(*(present[name] for name in columns))).to_series()
+    # A row such as `None,None` is not blank: its cells may be categories.
+    words = [each.markers.str.contains("(?i)^(?:none|nil)$") for each in columns.values() if each.markers is not None]
+    words = [] if is_old_reading() else [each.fill_null(False) for each in words]
+    filled = pl.select(pl.any_horizontal(*(present[name] for name in columns), *words)).to_series()
     repeated = filled.arg_true()
     for name, each in columns.items():
         repeated = repeated.filter(each.text.gather(repeated).cast(pl.String) == name)
     kept = filled.scatter(repeated, False).arg_true() if len(repeated) else filled.arg_true()
     notes, below = [*table.notes], 0
-    last = [each.take(kept.tail(_LAST)).written().to_list() for each in columns.values()]
-    for row in reversed(list(zip(*last, strict=True))):
+    last = [each.take(kept.tail(_LAST)) for each in columns.values()]
+    last = [each if is_old_reading() else each.with_categories(("None", "none", "NONE")) for each in last]
+    for row in reversed(list(zip(*(each.written().to_list() for each in last), strict=True))):
         if below + 1 >= len(kept) or not is_total([cell or "" for cell in row]):
             break
         below += 1
@@ -179,6 +185,16 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
 
 
 def _clean(cells: Cells, is_code: bool) -> Cells:
+    """Return cells as `_parse_cells` does, with the markers of missing values, which may turn out to be categories."""
+    found = _parse_cells(cells, is_code)
+    lost = cells.text.is_not_null() & ~found.present()
+    if is_code or not lost.any():
+        return found
+    markers = cells.text.set(~lost, None).str.strip_chars().replace("", None)
+    return found if markers.null_count() == len(markers) else replace(found, markers=markers)
+
+
+def _parse_cells(cells: Cells, is_code: bool) -> Cells:
     """Return cells without blanks around texts, of which those that stand for a missing value are null.
 
     Numbers as programs write them become numbers, unless they are codes.

@@ -6,23 +6,28 @@ names the row, the cell and what to write.
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 import polars as pl
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
+from quorate.tasks.columns.codes import has_codes, has_labelled_codes
 from quorate.tasks.columns.settings import ColumnSettings, Kind, meanings
-from quorate.tasks.columns.written import mostly_numbers, read_dates, read_numbers
+from quorate.tasks.columns.spellings import is_category, merge_spellings
+from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
 from quorate.tasks.readers.lines import excerpt
+from quorate.tasks.readers.old_reading import is_old_reading
 
 MOST_STRAYS = 0.25
 """The share of other cells up to which a column is taken for one of numbers or dates with mistakes."""
 FEW = 20
 """Distinct texts up to which a column is always one of categories."""
+_EMPTY = "empty"
 _YEARS = 300  # in a table with a row for each year, at most
 _FIRST = 1000  # rows that show a file's decimal mark
 _KEY = re.compile(r"(?i:^|[\W_])(?i:id|key|nr|no|uuid|number|nummer|index)$|[a-z](ID|Id|Nr|No)$")
@@ -38,6 +43,8 @@ class Column:
         unit: what stands beside the numbers.
         note: what was assumed, without a full stop.
         origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
+        markers: (n,), the cells that look like a missing value, whether or not they were read as one; see `Cells`.
+        exact: whether its owner has said that it holds categories, so that `a` and `A` are two.
     """
 
     name: str
@@ -46,11 +53,40 @@ class Column:
     unit: str = ""
     note: str = ""
     origins: Tensor | None = field(default=None, repr=False, compare=False)
+    markers: pl.Series | None = field(default=None, repr=False, compare=False)
+    exact: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it is left out only because no row has a value."""
+        return self.kind == "ignore" and self.note == _EMPTY
+
+    def with_categories(self, names: Collection[str]) -> Column:
+        """Return the column in which a marker such as `None` is a category exactly if it is one of some names.
+
+        So the categories of a model decide for new rows and for each site, whatever other values these have.
+        """
+        if self.markers is None or is_old_reading():
+            return self
+        words = {name.lower() for name in names} & {"none", "nil", "null"}  # `Na` is not `NA`, but `None` is `none`
+        is_named = self.markers.is_in(list(names)) | self.markers.str.to_lowercase().is_in(list(words))
+        is_named = is_named.fill_null(False)
+        if self.values.dtype != pl.String and not is_named.any():
+            return self
+        text = (
+            Cells(self.markers.clear(len(is_named)), self.values).written()
+            if self.values.dtype != pl.String
+            else self.values
+        )
+        text = text.set(self.markers.is_not_null(), None).fill_null(self.markers.set(~is_named, None))
+        kind = "category" if is_named.any() else self.kind
+        return replace(self, kind=kind, values=text)
 
     def take(self, rows: pl.Series) -> Column:
         """Return the column of some rows."""
         origins = None if self.origins is None else self.origins[rows.cast(pl.Int64).to_torch()]
-        return replace(self, values=self.values.gather(rows), origins=origins)
+        markers = None if self.markers is None else self.markers.gather(rows)
+        return replace(self, values=self.values.gather(rows), origins=origins, markers=markers)
 
 
 def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:
@@ -111,25 +147,51 @@ class _Reader:
         Raises:
             DataError: if a cell can mean two things, or doesn't fit.
         """
-        asked = self.settings.kind
+        if self.settings.kind not in ("ignore", "key"):
+            self._require_computed(cells)
         if self.settings.missing:
             given = pl.Series(self.settings.missing, dtype=pl.String)
             missing = cells.written().is_in(given.to_list())
             if cells.numbers is not None:  # whose last zeros are not known
                 missing |= cells.numbers.is_in(read_numbers(given, ".").values.drop_nulls().to_list())
-            cells = cells.without(missing.fill_null(False))
+            missing = missing.fill_null(False)
+            if cells.markers is not None:
+                missing |= cells.markers.is_in(given.to_list()).fill_null(False)
+            cells = cells.without(missing)
+        if cells.markers is not None:
+            listed = [*self.settings.not_missing, *(() if is_old_reading() else self.settings.values)]
+            markers = cells.markers.set(cells.markers.is_in(listed).fill_null(False), None)
+            cells = replace(cells.with_categories(listed), markers=markers)
+        return replace(self._decide(cells), markers=cells.markers)
+
+    def _require_computed(self, cells: Cells) -> None:
+        """Refuse a column of a workbook in which a formula has no stored value."""
+        if cells.dates is not None and cells.numbers is not None:
+            rows = (cells.text.cast(pl.String) == UNCOMPUTED).fill_null(False).arg_true()
+            if len(rows):
+                raise DataError(
+                    f"`{self.table.path}`: row {self.table.place(int(rows[0]))} has a formula without a stored value as"
+                    f" `{self.source}`: the program that wrote the file computes no formulas",
+                    "open the workbook in a spreadsheet program, recalculate and save it; or "
+                    + self._hint('kind = "ignore"'),
+                )
+
+    def _decide(self, cells: Cells) -> Column:
+        asked = self.settings.kind
         if self.settings.values:
             cells = Cells(self._renamed(cells.written()))
         text = cells.text
         if asked == "ignore" or not cells.present().any():
-            return self._column("ignore", text.cast(pl.String), "" if asked else "empty")
+            return self._column("ignore", text.cast(pl.String), "" if asked else _EMPTY)
+        if asked == "category" and not is_old_reading():
+            return self._categories(cells, exact=True)
         if asked in ("category", "text", "key"):
             return self._column(asked, cells.written())
         if asked != "date" and (numbers := self._numbers(cells, asked == "number")) is not None:
             return numbers
         if asked != "number" and (dates := self._dates(cells, asked == "date")) is not None:
             return dates
-        return self._texts(cells.text if cells.numbers is None and cells.dates is None else cells.written())
+        return self._texts(cells)
 
     def _column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
         # Not under the column's name: polars would take one like `^a$` for a pattern.
@@ -156,6 +218,8 @@ class _Reader:
             return None if without or stored is None else self._quantities(stored, cells, "", "", asked)
         if not asked and stored is None and not mostly_numbers(text):
             return None
+        if not asked and not is_old_reading() and has_labelled_codes(text if stored is None else cells.written()):
+            return None
         found = read_numbers(text, self.settings.decimal or "")
         note = ""
         if found.unclear is not None:
@@ -168,7 +232,7 @@ class _Reader:
         values = found.values if stored is None else found.values.fill_null(stored)
         strays = (cells.present() & values.is_null()).arg_true()
         present = int(cells.present().sum())
-        if not asked and (len(strays) > MOST_STRAYS * present or _has_codes(text)):
+        if not asked and (len(strays) > MOST_STRAYS * present or has_codes(text, FEW)):
             return None
         if len(strays):
             if not asked and text.n_unique() <= FEW < present // 5:  # codes such as 1, 2 and 2a
@@ -198,7 +262,13 @@ class _Reader:
 
     def _dates(self, cells: Cells, asked: bool) -> Column | None:
         """Return the column if it holds dates; None if it doesn't."""
-        found = read_dates(cells.text, self.settings.date or "")
+        found = read_dates(cells.text, self.settings.date or "", self.settings.first_year or FIRST_YEAR)
+        if found.may_begin_with_year is not None and not is_old_reading():
+            raise DataError(
+                f"`{self.table.path}`: {excerpt(found.may_begin_with_year)} in column `{self.source}` may begin"
+                " with its year",
+                self._hint('date = "year first", or date = "day first", or kind = "category"'),
+            )
         values = found.values if cells.dates is None else found.values.fill_null(cells.dates)
         strays = (cells.present() & values.is_null()).arg_true()
         if not asked and len(strays) > MOST_STRAYS * int(cells.present().sum()):
@@ -211,26 +281,38 @@ class _Reader:
                 f"`{self.table.path}`: {excerpt(found.unclear)} in column `{self.source}` can be two dates",
                 self._hint('date = "day first" or date = "month first"'),
             )
-        return self._column("date", values, found.order if found.values.null_count() < len(values) else "")
+        note = found.order if found.values.null_count() < len(values) else ""
+        if years := found.short_years:
+            is_split = years[0] <= FIRST_YEAR + 2 and years[-1] >= FIRST_YEAR + 97
+            if is_split and self.settings.first_year is None and not is_old_reading():
+                raise DataError(
+                    f"`{self.table.path}`: column `{self.source}` has years of two digits that would be"
+                    f" {years[0]} and {years[-1]}",
+                    self._hint("first_year = 1920, or the earliest year that is meant,"),
+                )
+            note += f"; years of two digits are {years[0]} to {years[-1]}"
+        return self._column("date", values, note)
 
-    def _texts(self, text: pl.Series) -> Column:
-        """Return a column of texts as categories, of which spellings in other cases are one; or as texts or keys."""
-        counts = text.drop_nulls().value_counts(sort=True)
-        names, distinct, present = counts[text.name].cast(pl.String), len(counts), int(counts["count"].sum())
-        text = text.cast(pl.String)
-        if distinct > max(FEW, present // 2):
+    def _texts(self, cells: Cells) -> Column:
+        """Return a column of texts as categories; or as texts or keys, if nearly all are different."""
+        text = cells.text if cells.numbers is None and cells.dates is None else cells.written()
+        names = text.drop_nulls().unique().cast(pl.String)
+        if len(names) > max(FEW, (len(text) - text.null_count()) // 2):
             long = names.str.contains(r"\s\S+\s").mean()
             kind: Kind = "text" if float(long or 0) > 0.5 else "key"  # type: ignore[arg-type]
-            return self._column(kind, text, "nearly all are different")
-        usual, spellings = dict[str, str](), dict[str, str]()
-        for each in names:
-            spelling = usual.setdefault(" ".join(each.casefold().split()), each)
-            if spelling != each:
-                spellings[each] = spelling
-        if not spellings:
-            return self._column("category", text)
-        shown = ", ".join(f"`{each}` as `{spelling}`" for each, spelling in list(spellings.items())[:3])
-        return self._column("category", text.replace(spellings), f"read {shown}")
+            return self._column(kind, text.cast(pl.String), "nearly all are different")
+        return self._categories(cells, exact=False)
+
+    def _categories(self, cells: Cells, exact: bool) -> Column:
+        """Return a column of categories, each in one spelling, with the markers such as `None` that are some."""
+        notes = list[str]()
+        if cells.markers is not None and not self.settings.values and not is_old_reading():
+            others = cells.written().drop_nulls().unique().to_list()
+            if words := sorted(each for each in cells.markers.drop_nulls().unique() if is_category(each, others)):
+                cells, shown = cells.with_categories(words), ", ".join(f"`{each}`" for each in words)
+                notes.append(f"read {shown} as a category, unless {self.where} has missing = {json.dumps(words)}")
+        text, merged = merge_spellings(cells.written(), exact)
+        return replace(self._column("category", text, "; ".join(filter(None, [*notes, merged]))), exact=exact)
 
     def _hint(self, setting: str) -> str:
         name = self.name if re.fullmatch(r"[\w-]+", self.name, re.ASCII) else f'"{self.name}"'
@@ -242,15 +324,6 @@ class _Reader:
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
             self._hint(setting),
         )
-
-
-def _has_codes(text: pl.Series) -> bool:
-    """Return whether texts of digits are no quantities: postcodes, or keys such as 1001X, all different and as long."""
-    known = text.drop_nulls().cast(pl.String)
-    if known.str.contains(r"^0\d").any():
-        return True
-    with_letter = all(bool(some.str.contains(r"\d\p{L}").all()) for some in (known.head(_FIRST), known))
-    return with_letter and known.str.len_chars().n_unique() == 1 and len(known) > FEW and known.n_unique() == len(known)
 
 
 def _counts(values: pl.Series, name: str) -> bool:

@@ -24,11 +24,13 @@ class ColumnSettings(BaseModel):
         kind: "number"; "category", one of several texts; "date"; "text"; "key", which names the row; or "ignore".
             Models use the first three. None: decided by the cells.
         decimal: the decimal mark, "." or ",".
-        date: whether "day first" or "month first" is meant by 05/10/2024.
+        date: whether "day first" or "month first" is meant by 05/10/2024; or "year first", as in 24-05-31.
+        first_year: the earliest year that two digits stand for: with 1920, `19` is 2019 and `20` is 1920. None: 1931.
         unit: shown beside the numbers, such as "mg".
         factor: of all numbers, such as 0.001 where others count in grams.
         values: what the spellings of this file mean: `{Ja = "1", Nein = "0"}`.
         missing: cells that stand for a missing value, such as "<5".
+        not_missing: usual markers of a missing value that are categories in this column, such as "NA" or "null".
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -36,11 +38,18 @@ class ColumnSettings(BaseModel):
     source: str | None = Field(default=None, alias="from")
     kind: Kind | None = None
     decimal: Literal[".", ","] | None = None
-    date: Literal["day first", "month first"] | None = None
+    date: Literal["day first", "month first", "year first"] | None = None
+    first_year: int | None = Field(default=None, ge=1000, le=2900)
     unit: str | None = None
     factor: float = Field(default=1.0, allow_inf_nan=False)
     values: dict[str, str | int | float] = Field(default_factory=dict)
     missing: tuple[str, ...] = ()
+    not_missing: tuple[str, ...] = ()
+
+
+def is_yes_or_no(text: str) -> bool:
+    """Return whether a text is a word for yes or no."""
+    return text.lower() in _YES + _NO
 
 
 def toml_key(name: str) -> str:

@@ -6,6 +6,7 @@ many have a category, or a number in some range. These counts are added up over 
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
@@ -16,13 +17,28 @@ import polars as pl
 from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import ByName, normal
-from quorate.tasks.columns.encoding import HOLDS, MOST_CATEGORIES, Feature, alike, as_text, places_of, target_of
+from quorate.tasks.columns import ByName, histograms, normal
+from quorate.tasks.columns.encoding import (
+    FEW,
+    HOLDS,
+    MOST_CATEGORIES,
+    Feature,
+    alike,
+    as_text,
+    holds_quantities,
+    places_of,
+    require_clear_markers,
+    sort_classes,
+    target_of,
+)
 from quorate.tasks.columns.kinds import Column
 
 LEAST = 5
 """Rows of an owner that have a category, at least, if its name leaves the owner."""
 _FINE, _FEW = 200, 16  # ranges of equal width, between the outer percentiles; the second with noise
+RECOUNTS = 3
+"""How often rows are counted again, at most, after the second time; see `sharpen`."""
+_NO_VALUES = (0.0,)  # the `edges` of categories by which an owner says that its column is empty, and so of every kind
 _CERTAIN = 4  # standard deviations of noise that a count exceeds if there are rows
 
 Name = Annotated[str, Field(max_length=200)]
@@ -77,10 +93,12 @@ def shared(
     Raises:
         DataError: if there is no such column, or it can't be predicted.
     """
-    answer = target_of(columns[target])
-    kinds = {name: each.kind for name, each in columns.items() if name != columns.spelt(target)}
-    kinds[target] = answer.kind
     found, given = list[SharedColumn](), ByName(known or {})
+    columns = ByName(
+        {name: each.with_categories(given[name]) if given.has(name) else each for name, each in columns.items()}
+    )
+    kinds = {name: each.kind for name, each in columns.items() if name != columns.spelt(target)}
+    kinds[target] = _find_target_kind(columns[target], given.has(target))
     unknown = sum(kind == "category" and not given.has(name) for name, kind in kinds.items())
     for name, kind in kinds.items():
         if kind == "category" and given.has(name):
@@ -92,15 +110,37 @@ def shared(
             found.append(SharedColumn(name=name, kind="category", categories=tuple(names)))
         elif kind in ("number", "date"):
             found.append(SharedColumn(name=name, kind=kind))
+        elif columns[name].is_empty:
+            found.append(SharedColumn(name=name, kind="category", edges=_NO_VALUES))
     return found
 
 
-def merged(owners: Sequence[Sequence[SharedColumn]], noisy: bool = False) -> tuple[list[SharedColumn], list[str]]:
+def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "date", "category"]:
+    """Return what an owner's target holds; a single class is enough, since other owners may have more."""
+    if column.kind not in ("number", "category") or holds_quantities(column):
+        return target_of(column).kind
+    if not is_listed:
+        require_clear_markers(column)
+    return "category"
+
+
+def _has_quantities(targets: Sequence[SharedColumn]) -> bool:
+    """Return whether owners have a target of numbers together, although some have only a few whole ones."""
+    names = {name for each in targets for name in each.categories}
+    if not all(re.fullmatch(r"-?\d+", name) for name in names):
+        return False
+    return len(names) > FEW or any(each.kind == "number" for each in targets)
+
+
+def merged(
+    owners: Sequence[Sequence[SharedColumn]], noisy: bool = False, has_classes: bool = False
+) -> tuple[list[SharedColumn], list[str]]:
     """Return the columns that all owners have, of the same kind, and a note on each of the others.
 
     Args:
         owners: what each of them tells; the last column is the target.
         noisy: their counts will have noise, so that few wide ranges are better.
+        has_classes: the recipe lists the classes of the target, so that any number of them are no quantities.
 
     Raises:
         DataError: if the target is not the same, or has no two classes.
@@ -111,11 +151,16 @@ def merged(owners: Sequence[Sequence[SharedColumn]], noisy: bool = False) -> tup
         names.setdefault(normal(each.name), each.name)
     for name in names.values():
         own = [each for owner in owners for each in owner if normal(each.name) == normal(name)]
-        kinds = {each.kind for each in own}
+        kinds = {each.kind for each in own if each.edges != _NO_VALUES}
+        if normal(name) == normal(owners[0][-1].name) and not has_classes and _has_quantities(own):
+            kinds = {"number"}
+        if not kinds:
+            continue
         if len(own) == len(owners) and len(kinds) == 1:
-            categories = _united([each.categories for each in own])
-            edges = () if kinds == {"category"} else _wide(own[0].kind) if noisy else _logarithmic()
-            found.append(SharedColumn(name=name, kind=own[0].kind, categories=categories, edges=edges))
+            (kind,) = kinds
+            categories = _united([each.categories for each in own]) if kind == "category" else ()
+            edges = () if kind == "category" else _wide(kind) if noisy else _logarithmic()
+            found.append(SharedColumn(name=name, kind=kind, categories=categories, edges=edges))
             continue
         held = " or ".join(sorted(HOLDS[kind] for kind in kinds))
         where = f"{len(own)} of {len(owners)} sites have it" if len(own) < len(owners) else f"it holds {held}"
@@ -146,16 +191,26 @@ def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
 
 
 def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarray:
-    """Return the numbers of rows, one after another for all columns; see `SharedColumn.size`."""
+    """Return the numbers of rows, one after another for all columns; see `SharedColumn.size`.
+
+    Raises:
+        DataError: if the others have numbers in a column, and this owner has texts.
+    """
     found = list[np.ndarray]()
     for each in agreed:
-        values = columns[each.name].values
+        column = columns[each.name]
         if each.kind == "category":
             places = {name: place for place, name in enumerate(each.categories)}
-            text = as_text(columns[each.name]).drop_nulls()
-            place = places_of(text, places, len(places)).to_numpy()
-        else:
+            values = as_text(column.with_categories(each.categories))
+            place = places_of(values.drop_nulls(), places, len(places)).to_numpy()
+        elif column.kind in ("number", "date") or column.is_empty:
+            values = column.values.cast(pl.Float64)
             place = np.searchsorted(each.edges, values.drop_nulls().to_numpy(), side="right")
+        else:
+            raise DataError(
+                f"column `{each.name}` holds {HOLDS[column.kind]}, and that of the other sites {HOLDS[each.kind]}",
+                "agree on what it holds",
+            )
         found.append(np.append(np.bincount(place, minlength=each.size - 1), values.null_count()))
     return np.concatenate(found)
 
@@ -173,11 +228,9 @@ def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float 
     found = []
     for each, own in parts(agreed, total):
         if each.kind != "category":
-            own = np.where(own > _CERTAIN * deviation, own, 0)
+            own = np.where(own > _CERTAIN * deviation, own, 0) if deviation else own.round()
             if own[:-1].sum() > 0:
-                low, high = quantiles(each, own, [0.01, 0.99], outer=True)
-                ranges = _FEW if deviation else _FINE
-                each = each.model_copy(update={"edges": tuple(np.linspace(low, high, ranges + 1).tolist())})
+                each = each.model_copy(update={"edges": _find_fine_edges(each, own, deviation > 0)})
             elif deviation and each is agreed[-1]:
                 raise DataError(
                     f"column `{each.name}` can't be predicted: noise hides its range, as the sites have too few rows",
@@ -190,6 +243,37 @@ def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float 
     return found
 
 
+def _find_fine_edges(column: SharedColumn, own: np.ndarray, noisy: bool) -> tuple[float, ...]:
+    """Return the edges for the second count."""
+    low, high = quantiles(column, own, [0.01, 0.99], outer=True)
+    if not noisy:
+        return histograms.keep_tails(column.edges, own[:-1], np.linspace(low, high, _FINE + 1).tolist())
+    first, _, third = histograms.find_quartile_ranges(own[:-1])
+    inner = quantiles(column, own, [0.25, 0.75], outer=True)
+    if first != third and high - low > _FEW / 2 * (inner[1] - inner[0]):  # a heavy tail, and there is no third count
+        low, high = inner
+    return tuple(np.linspace(low, high, _FEW + 1).tolist())
+
+
+def sharpen(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[SharedColumn] | None:
+    """Return the columns with narrower ranges around quartiles that are not known well enough; None if all are.
+
+    That is needed if most rows have one value, if a tail is heavy, or if numbers differ little for their size.
+
+    Args:
+        total: the counts of all owners, without noise.
+    """
+    found = list[SharedColumn]()
+    for each, own in parts(agreed, total.round()):
+        if each.kind != "category" and own[:-1].sum() > 0:
+            low, high = quantiles(each, own, [0.25, 0.75])
+            each = each.model_copy(
+                update={"edges": histograms.divide_quartile_ranges(each.edges, own[:-1], high - low)}
+            )
+        found.append(each)
+    return None if found == list(agreed) else found
+
+
 def features(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> list[Feature]:
     """Return how columns become inputs and, the last one, the target; see `quorate.tasks.columns.encoding`.
 
@@ -197,23 +281,59 @@ def features(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float
         total: the counts of all owners.
         deviation: standard deviation of their noise.
     """
-    found = list[Feature]()
+    found = list[Feature | None]()
+    for each, own in parts(agreed, total if deviation else total.round()):
+        build = _build_categories if each.kind == "category" else _build_numbers
+        found.append(build(each, own, deviation, each is agreed[-1]))
+    return [each for each in found if each is not None]
+
+
+def _build_categories(column: SharedColumn, own: np.ndarray, deviation: float, is_target: bool) -> Feature | None:
+    """Return the feature of a column of categories; None if all rows have the same, or none is known."""
+    if is_target:
+        return Feature(name=column.name, kind="category", categories=sort_classes(column.categories))
+    order = np.argsort(-own[: len(column.categories)], kind="stable")
+    names = sorted(column.categories[place] for place in order[:MOST_CATEGORIES])
+    differs = len(names) > 1 or (len(names) == 1 and bool((own[1:] > _CERTAIN * deviation).any()))
+    return Feature(name=column.name, kind="category", categories=tuple(names)) if differs else None
+
+
+def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_target: bool) -> Feature | None:
+    """Return the feature of numbers as `input_of` and `target_of` would from all rows; None if all have the same."""
+    if not own[:-1].sum() > 0:
+        return None
+    if is_target and not deviation:
+        center, scale = histograms.estimate_moments(column.edges, own[:-1])
+        return Feature(name=column.name, kind=column.kind, center=center, scale=scale or 1.0)
+    certain, missing = np.where(own > _CERTAIN * deviation, own, 0), bool(own[-1] > _CERTAIN * deviation)
+    if deviation:  # which could make the number of smaller rows fall
+        below = np.maximum.accumulate(np.cumsum(own[:-1]).clip(min=0))
+        own = np.append(np.diff(below, prepend=0.0), own[-1])
+    low, center, high = quantiles(column, own, [0.25, 0.5, 0.75])
+    first, _, third = histograms.find_quartile_ranges(own[:-1])
+    scale = high - low
+    if first == third:  # most rows have one value, and the width of its range says nothing about the others
+        scale = histograms.estimate_extent(column.edges, certain[:-1]) / 2
+        if deviation:
+            scale = max(scale, (column.edges[-1] - column.edges[0]) / 2)
+        elif not scale and not missing:
+            return None
+    return Feature(
+        name=column.name, kind=column.kind, center=center, scale=scale or 1.0, missing=missing and not is_target
+    )
+
+
+def find_hidden_scales(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float) -> list[str]:
+    """Return the columns in which noise has hidden the size of all numbers but the most frequent one.
+
+    Args:
+        total: the second counts of all owners.
+    """
+    found = list[str]()
     for each, own in parts(agreed, total):
-        is_target = each is agreed[-1]
-        if each.kind == "category":
-            order = np.argsort(-own[: len(each.categories)], kind="stable")
-            names = [each.categories[place] for place in (order if is_target else order[:MOST_CATEGORIES])]
-            if len(names) > 1 or is_target:
-                found.append(Feature(name=each.name, kind="category", categories=tuple(sorted(names))))
-        elif own[:-1].sum() > 0:
-            if deviation:  # which could make the number of smaller rows fall
-                below = np.maximum.accumulate(np.cumsum(own[:-1]).clip(min=0))
-                own = np.append(np.diff(below, prepend=0.0), own[-1])
-            low, center, high = quantiles(each, own, [0.25, 0.5, 0.75])
-            if high > low or is_target:
-                missing = bool(own[-1] > _CERTAIN * deviation) and not is_target
-                scale = (high - low) or 1.0
-                found.append(Feature(name=each.name, kind=each.kind, center=center, scale=scale, missing=missing))
+        if deviation and each.kind != "category":
+            certain = own[:-1] > _CERTAIN * deviation
+            found += [each.name] if certain[1:-1].sum() == 1 and (certain[0] or certain[-1]) else []
     return found
 
 

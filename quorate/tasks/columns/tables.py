@@ -19,12 +19,14 @@ from quorate.tasks.columns.kinds import Column, decided
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
+from quorate.tasks.columns.spellings import merge_spellings
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.data_gate import DataRefused, get_gate
 from quorate.tasks.data_gate.column_rules import SITE as SITE
 from quorate.tasks.data_gate.people import join_origins
 from quorate.tasks.data_gate.tables import read_guarded
 from quorate.tasks.readers import find, require_folder
+from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 
 
 def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
@@ -118,7 +120,7 @@ def read_rows(
 
     Args:
         names: of the files, see `files_of`.
-        sheet: of workbooks; "": the largest.
+        sheet: of workbooks; "": the largest visible one.
         encoding: of files of text; "": it is found.
         site: the file in which their owner describes columns.
         new_for: the rows are new ones, for a model that was trained on those in this folder: what stands there about
@@ -205,7 +207,8 @@ def read_columns(
     written = {normal(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
     is_other_written = needed is not None and others == "key"
     read_table = read if gate is None else partial(read_guarded, gate)
-    table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
+    with use_old_reading(is_old_reading() and not partly):  # new rows come from a visible sheet, for every model
+        table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
     if gate is not None:
         _require_common_names(own, settings)
     # At a site, a heading that a recipe's `encoding` has garbled must not switch off what is written about it.
@@ -244,7 +247,7 @@ def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[s
 def chosen(column: Column) -> Column:
     """Return a column that somebody has chosen, so that whole numbers are numbers, even if they only count the rows."""
     numbers = unambiguous_numbers(column.values) if column.kind == "key" else None
-    return column if numbers is None else Column(column.name, "number", numbers)
+    return column if numbers is None else Column(column.name, "number", numbers, markers=column.markers)
 
 
 def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -> Column:
@@ -264,6 +267,17 @@ def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -
         raise DataError(f"column `{name}` differs between files: {held}", f"write its `kind` below [columns.{name}]")
     kind = kinds.pop() if kinds else "ignore"
     dtype = pl.Float64 if kind in ("number", "date") else pl.String
+    if kind == "category":  # a marker that is a category in one file is one in all
+        names = {name for each in found if each.markers is not None for name in each.values.drop_nulls().unique()}
+        found = [each.with_categories(names) if each.kind != "ignore" or each.is_empty else each for each in found]
     values = [each.values.clear(len(each.values)) if each.kind == "ignore" else each.values for each in found]
-    origins = join_origins([each.origins for each in found])
-    return replace(found[0], kind=kind, values=pl.concat([each.cast(dtype) for each in values]), origins=origins)
+    whole, notes = pl.concat([each.cast(dtype) for each in values]), [each.note for each in found if each.kind == kind]
+    if kind == "category" and not is_old_reading():
+        whole, merged = merge_spellings(whole, any(each.exact for each in found))
+        notes.append(merged)
+    markers = None
+    if any(each.markers is not None for each in found):
+        empty = pl.Series(dtype=pl.String)
+        markers = pl.concat([empty.clear(len(each.values)) if each.markers is None else each.markers for each in found])
+    note, origins = "; ".join(dict.fromkeys(filter(None, notes))), join_origins([each.origins for each in found])
+    return replace(found[0], kind=kind, values=whole, note=note, origins=origins, markers=markers)

@@ -20,39 +20,50 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from xml.parsers.expat import ExpatError
+from zipfile import BadZipFile
 
-from python_calamine import CalamineError, CalamineWorkbook, PasswordError, load_workbook
+from python_calamine import CalamineError, CalamineWorkbook, PasswordError, SheetVisibleEnum, load_workbook
 
 
-def main(sheet: str, memory: int, seconds: int) -> None:
-    """Write a sheet of the workbook on standard input; "": the one with most cells."""
+def main(sheet: str, memory: int, seconds: int, also_hidden: bool = False) -> None:
+    """Write a sheet of the workbook on standard input; "": the visible one with most cells."""
     for kind, limit in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CPU, seconds)):
         with suppress(ValueError, OSError):  # there is a lower limit already, or the system has none of this kind
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
     try:
-        with load_workbook(io.BytesIO(sys.stdin.buffer.read())) as workbook:
+        content = sys.stdin.buffer.read()
+        with load_workbook(io.BytesIO(content)) as workbook:
             if not workbook.sheet_names or (sheet and sheet not in workbook.sheet_names):
                 _write({"problem": "sheet", "sheets": workbook.sheet_names})
                 return
-            name, others = (sheet, []) if sheet else _find_largest(workbook)
+            hidden = [each.name for each in workbook.sheets_metadata if each.visible != SheetVisibleEnum.Visible]
+            hidden = [] if sheet or also_hidden else hidden
+            names = [sheet] if sheet else [each for each in workbook.sheet_names if each not in hidden]
+            if not names:
+                _write({"problem": "hidden", "sheets": hidden})
+                return
+            name, others = _find_largest(workbook, names)
             rows = workbook.get_sheet_by_name(name).to_python(skip_empty_area=False)
+        markup = runpy.run_path(str(Path(__file__).with_name("sheet_markup.py")))["inspect_sheet"](content, name)
     except PasswordError:
         _write({"problem": "password"})
-    except CalamineError as error:
+    except (CalamineError, ExpatError, BadZipFile, KeyError, ValueError) as error:
         _write({"problem": "invalid", "reason": str(error)[:200]})
     else:
-        _write({"sheet": name, "others": others, "height": len(rows), "width": len(rows[0]) if rows else 0})
+        size = {"height": len(rows), "width": len(rows[0]) if rows else 0}
+        _write({"sheet": name, "others": others, "hidden": hidden, **size, **markup})
         for number, row in enumerate(rows):
             if row.count("") < len(row):
                 _write([number, row])
 
 
-def _find_largest(workbook: CalamineWorkbook) -> tuple[str, list[str]]:
+def _find_largest(workbook: CalamineWorkbook, names: list[str]) -> tuple[str, list[str]]:
     """Return the name of the sheet with most cells, and those of the others that are not empty."""
-    if len(workbook.sheet_names) == 1:
-        return workbook.sheet_names[0], []
+    if len(names) == 1:
+        return names[0], []
     sizes = {}
-    for name in workbook.sheet_names:
+    for name in names:
         each = workbook.get_sheet_by_name(name)
         sizes[name] = each.height * each.width
         del each  # before the next one is read

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import zipfile
+from bisect import bisect_left
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,10 @@ import polars as pl
 from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
 from quorate.core.idle_process import wait_for_hang
-from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
+from quorate.tasks.readers.old_reading import is_old_reading
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _SCRIPT = Path(__file__).with_name("workbook_process.py")
@@ -33,7 +35,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     """Read a sheet of a workbook.
 
     Args:
-        sheet: its name; "": the one with most cells, which is noted if there are others.
+        sheet: its name; "": the visible one with most cells, which is noted if there are others.
         names: of all columns, if there may be no header.
         locate: finds the header.
 
@@ -44,6 +46,8 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     facts, rows = _read_sheet(path, sheet)
     name, others = facts["sheet"], ", ".join(f"`{each}`" for each in facts["others"])
     notes = [f"read the sheet `{name}`, not {others}"] if others else []
+    hidden = ", ".join(f"`{each}`" for each in facts["hidden"])
+    notes += [f"left out the hidden sheet{'s' * (len(facts['hidden']) > 1)} {hidden}"] if hidden else []
     empty = [""] * facts["width"]
     top = range(min(SAMPLE, facts["height"]))
     first = [[_written(cell) for cell in rows[number]] if number in rows else empty for number in top]
@@ -51,7 +55,10 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     if not header.names:  # a short table, and a cell far below it
         header = locate(first[: max((number + 1 for number in top if number in rows), default=0)], names)
     if not header.names:
-        raise DataError(f"`{path}` holds no table in its sheet `{name}`", "name another one")
+        raise DataError(
+            f"`{path}` holds no table in its sheet `{name}`",
+            f"name another one; hidden: {hidden}" if hidden else "name another one",
+        )
     if len(header.names) > len(empty):
         raise DataError(f"`{path}` has {len(empty)} columns in its sheet `{name}`, not {len(header.names)}", DAMAGED)
     if header.row < 0 and not names:
@@ -59,6 +66,18 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     elif header.row > 0 and any(map(any, first[: header.row])):
         notes.append(f"left out the {header.row} rows above the header")
     numbers = [number for number in rows if number >= header.first]
+    if facts["uncomputed"] and not is_old_reading():
+        numbers = _mark_uncomputed(rows, numbers, facts["uncomputed"], len(empty))
+        if not numbers:
+            raise DataError(
+                f"`{path}` has only formulas without a stored value in its sheet `{name}`",
+                "open the workbook in a spreadsheet program, recalculate and save it",
+            )
+    for what, places in (("row", numbers), ("column", range(len(header.names)))):
+        if count := sum(
+            bisect_left(places, end) - bisect_left(places, first) for first, end in facts[f"hidden_{what}s"]
+        ):
+            notes.append(f"read {count:,} hidden {what}{'s' * (count > 1)} like the others")
     body, columns = [rows[number] for number in numbers], ByName[Cells]()
     for place, each in enumerate(header.names):
         column = [row[place] for row in body]
@@ -67,12 +86,22 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     return Table(path, columns, lambda row: numbers[row] + 1, ".", notes)
 
 
+def _mark_uncomputed(rows: dict[int, list[Any]], numbers: list[int], cells: list[list[int]], width: int) -> list[int]:
+    """Write `UNCOMPUTED` into some cells, and return the numbers of the table's rows that have other cells, too."""
+    for number, place in cells:
+        if number in rows and place < width:
+            rows[number][place] = UNCOMPUTED
+    return [number for number in numbers if any(cell not in ("", UNCOMPUTED) for cell in rows[number])]
+
+
 def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[Any]]]:
     """Return the name and size of a sheet, and its rows that are not empty by number; see `workbook_process`."""
     content = _read_content(path)
     memory = min(limits.machine_memory(), limits.WORKBOOK_BYTES + limits.WORKBOOK_RATIO * len(content))
     seconds = limits.WORKBOOK_SECONDS + limits.WORKBOOK_SECONDS_PER_MB * len(content) // 10**6
-    arguments = json.dumps({"sheet": sheet, "memory": memory, "seconds": seconds}).encode()
+    arguments = json.dumps(
+        {"sheet": sheet, "memory": memory, "seconds": seconds, "also_hidden": is_old_reading()}
+    ).encode()
     done = _run_script(path, arguments + b"\n" + content, seconds)
     if done.returncode == -signal.SIGXCPU:
         raise DataError(f"`{path}` takes more than {seconds} seconds to read, too long for its size", _SMALLER)
@@ -90,6 +119,8 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
             raise DataError(f"`{path}` has a sheet that is too large to read: {facts['reason']}", _SMALLER)
         case "invalid":
             raise DataError(f"`{path}` is not a valid workbook: {facts['reason']}", DAMAGED)
+        case "hidden":
+            raise DataError(f"`{path}` has only hidden sheets", f"name one: sheet = {json.dumps(facts['sheets'][0])}")
         case "sheet":
             raise DataError(f"`{path}` has no sheet `{sheet}`", suggestion(sheet, facts["sheets"]))
     return facts, dict(lines)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import polars as pl
 
 from quorate.tasks.columns import MISSING
+from quorate.tasks.readers.old_reading import is_old_reading
 
 _SIGNS = {"\u2212": "-", "\u2013": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u2019": "'"}
 _PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?$"
@@ -23,17 +24,37 @@ _CELL = (
 _WITH_POINT = r"^(?:(?:[1-9]\d{0,2}(?:,\d{3})+|[1-9]\d{0,2}(?:[' ]\d{3})+|\d+)(?:\.\d*)?|\.\d+)$"  # 1,234.5 or 1'234.5
 _WITH_COMMA = r"^(?:[1-9]\d{0,2}(?:\.\d{3})+|[1-9]\d{0,2}(?:[' ]\d{3})+|\d+)(?:,\d*)?$"  # 1.234,5 or 1 234,5
 _PLAIN_COMMA = r"^-?(?:[1-9]\d{0,2}(?:\.\d{3})+|\d+)(?:,\d*)?$"
-_DATE = (
-    r"^(?P<a>\d{1,4})(?P<mark>[-/.])(?P<b>\d{1,2})[-/.](?P<c>\d{1,4})\.?"
+_TIME = (
     r"(?:[T ](?P<hour>\d{1,2}):(?P<minute>\d{2})(?::(?P<second>\d{2})(?:[.,]\d+)?)?(?: ?(?:Z|UTC|[+-]\d\d:?\d\d))?)?$"
 )
+_DATE = r"^(?P<a>\d{1,4})(?P<mark>[-/.])(?P<b>\d{1,2})[-/.](?P<c>\d{1,4})\.?" + _TIME
+_MONTHS = (
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+)
+_MONTH_NUMBERS = {each: number for number, name in enumerate(_MONTHS, 1) for each in (name, name[:3])} | {"sept": 9}
+_DAY, _MONTH = r"(?P<day>\d{1,2})(?:st|nd|rd|th)?", rf"(?P<month>(?i:{'|'.join(_MONTH_NUMBERS)}))\.?"
+_YEAR = r"'?(?P<year>\d{4}|\d{2})(?P<time>[T :]\d{1,2}:\d\d.*)?$"
+_WITH_NAMES = (rf"^{_DAY}\.?[ /-]*{_MONTH},?[ /-]*{_YEAR}", rf"^{_MONTH}[ /-]*{_DAY}[, /-]+{_YEAR}")
 _LIKE_NUMBER = re.compile(
     r"[(+\u2212-]?(?:[^\w\s]{0,3}|[A-Z]{3} ) ?\d[\d.,/:'\s-]*(?:[eE][+-]?\d+)?\s?(?:%|[^\w\s]|\w{1,3})?-?\)?"
 )
 _ESCAPE = re.compile(r"[\x1b\x9b]")  # begins a sequence for terminals, such as `\x1b[2J`
-_NAMED = ("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%d. %B %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y")
+_OLD_FORMS = ("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%d. %B %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y")
 _SAMPLE, _LEAST = 1000, 0.5  # cells that show whether a column can hold numbers, and the share that must look so
-_TURN = 30  # years of two digits up to this one are after 2000
+FIRST_YEAR = 1931
+"""The earliest year that two digits stand for, unless a column's settings name another."""
+_MANY_DAYS = 15  # different numbers that are more likely days of a month than years
 
 
 class Numbers(NamedTuple):
@@ -59,11 +80,15 @@ class Dates(NamedTuple):
         values: (n,), Float64, days since 1970; null where a cell is none.
         order: "year first", "day first" or "month first".
         unclear: a cell that is another date if the month comes first, if nothing in the column tells which; else None.
+        short_years: the different years that were written with two digits, ascending.
+        may_begin_with_year: a cell such as `24-05-31`, if the column fits that order better; else None.
     """
 
     values: pl.Series
     order: str
     unclear: str | None
+    short_years: tuple[int, ...] = ()
+    may_begin_with_year: str | None = None
 
 
 def looks_like_number(cell: str) -> bool:
@@ -150,29 +175,45 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
     return Numbers(negative.alias(text.name), mark, unclear, units)
 
 
-def read_dates(text: pl.Series, order: str = "") -> Dates:
+def read_dates(text: pl.Series, order: str = "", first_year: int = FIRST_YEAR) -> Dates:
     """Read a column as dates.
 
     Args:
         text: (n,), strings without blanks around them, or an Enum of them; null where a value is missing.
-        order: "day first" or "month first", if it is known.
+        order: "day first", "month first" or "year first", if it is known.
+        first_year: the earliest year that two digits stand for.
     """
     if isinstance(text.dtype, pl.Enum):
-        dates = read_dates(text.dtype.categories, order)
+        dates = read_dates(text.dtype.categories, order, first_year)
         return dates._replace(values=dates.values.gather(text.to_physical()))
-    if not _sample(text).str.contains(_DATE).any():
-        few = _named_dates(_sample(text))
-        return (
-            _named_dates(text)
-            if few.values.null_count() < len(few.values)
-            else Dates(text.clear(len(text)).cast(pl.Float64), "", None)
-        )
+    sample = _sample(text)
+    if sample.str.contains(_DATE).any():
+        return _read_numeric_dates(text, order, first_year)
+    if is_old_reading():
+        if _read_old_named_dates(sample).values.is_not_null().any():
+            return _read_old_named_dates(text)
+    elif any(sample.str.contains(form).any() for form in _WITH_NAMES):
+        return _read_numeric_dates(_replace_month_names(text), "day first", first_year)
+    return Dates(text.clear(len(text)).cast(pl.Float64), "", None)
+
+
+def _replace_month_names(text: pl.Series) -> pl.Series:
+    """Return dates with English names of months in the form `1.3.85`; null for other texts."""
+    month = pl.col("month").str.to_lowercase().replace_strict(_MONTH_NUMBERS, default=None, return_dtype=pl.Int32)
+    time = pl.col("time").str.replace("^:", " ").fill_null("")
+    numeric = pl.format("{}.{}.{}{}", "day", month, "year", time)
+    first, second = (text.str.extract_groups(form).struct.unnest().select(numeric).to_series() for form in _WITH_NAMES)
+    return first.fill_null(second).alias(text.name)
+
+
+def _read_numeric_dates(text: pl.Series, order: str, first_year: int) -> Dates:
     parts = text.str.extract_groups(_DATE).struct.unnest()
     a, b, c = (parts[name].cast(pl.Int32, strict=False) for name in "abc")
     year_first = parts["a"].str.len_chars() == 4
-    unclear = None
-    if bool(year_first.drop_nulls().all()):
+    unclear = may_begin_with_year = None
+    if order == "year first" or bool(year_first.drop_nulls().all()):
         found, year, month, day = "year first", a, b, c
+        digits = parts["a"].str.len_chars()
     else:
         found = order
         if not found:
@@ -183,21 +224,32 @@ def read_dates(text: pl.Series, order: str = "") -> Dates:
             different = text.filter((a != b).fill_null(False))
             unclear = different[0] if len(fitting) == 2 and len(different) else None
         day, month = (a, b) if found == "day first" else (b, a)
-        short = (parts["c"].str.len_chars() <= 2).fill_null(False)
-        year = pl.select(
-            pl.when(short).then(c + pl.select(pl.when(c <= _TURN).then(2000).otherwise(1900)).to_series()).otherwise(c)
-        ).to_series()
+        year, digits = c, parts["c"].str.len_chars()
+        if not order and 2 * a.count() > text.count() and _fits_year_first(parts, a, b, c):
+            may_begin_with_year = text.filter(a.is_not_null())[0]
+    short = (digits <= 2).fill_null(False)
+    year = (first_year + (year - first_year) % 100).zip_with(short, year)
     frame = pl.DataFrame({"year": year, "month": month, "day": day})
     written = frame.select(pl.format("{}-{}-{}", "year", "month", "day")).to_series()
     days = written.str.to_date("%Y-%m-%d", strict=False).cast(pl.Int32).cast(pl.Float64)
     hours = parts["hour"].cast(pl.Float64).fill_null(0) + parts["minute"].cast(pl.Float64).fill_null(0) / 60
-    return Dates((days + hours / 24).alias(text.name), found, unclear)
+    short_years = tuple(year.filter(short & days.is_not_null()).unique().sort())
+    return Dates((days + hours / 24).alias(text.name), found, unclear, short_years, may_begin_with_year)
 
 
-def _named_dates(text: pl.Series) -> Dates:
-    """Read dates with English names of months."""
+def _fits_year_first(parts: pl.DataFrame, a: pl.Series, b: pl.Series, c: pl.Series) -> bool:
+    """Return whether three numbers of two digits each are more likely year, month and day than in another order."""
+    is_short = all(bool((parts[name].str.len_chars() == 2).all()) for name in "abc")
+    if not is_short or not (b.is_between(1, 12) & c.is_between(1, 31)).all():
+        return False
+    days, years = c.drop_nulls().n_unique(), a.drop_nulls().n_unique()
+    return not a.is_between(1, 31).all() or (days >= _MANY_DAYS and 1 < years < days / 2)
+
+
+def _read_old_named_dates(text: pl.Series) -> Dates:
+    """Read dates with English names of months as version 0.3 did, where `85` is the year 85."""
     best = pl.Series(text.name, [None] * len(text), pl.Float64)
-    for form in _NAMED:
+    for form in _OLD_FORMS:
         days = text.str.to_date(form, strict=False).cast(pl.Int32).cast(pl.Float64)
         best = days if days.null_count() < best.null_count() else best
     return Dates(best, "day first", None)

@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 import polars as pl
 
-from quorate.core.errors import DataError, suggestion
+from quorate.core.errors import DataError, MissingFile, suggestion
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.spellings import merge_spellings
 from quorate.tasks.columns.tables import Rows, read_rows
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import require_folder
+from quorate.tasks.readers.old_reading import is_old_reading
 
 
 class LabelledFiles(NamedTuple):
@@ -45,7 +47,7 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
         if gate is not None:
             gate.require_file(root, folder)
         others = [each.name for each in require_folder(data).iterdir() if each.is_dir()]
-        raise DataError(f"there is no folder `{root}`", suggestion(folder, others))
+        raise MissingFile(f"there is no folder `{root}`", suggestion(folder, others))
     found = [
         (each, inside.name)
         for inside in sorted(root.iterdir())
@@ -61,9 +63,11 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
             "put the files of each class into a folder with its name, or name a table of files and labels as `file`",
         )
     labels = pl.Series("folder", [label for _, label in found])
+    # Folders `A` and `a` are two classes, as in EMNIST; those whose names only look the same are one.
+    labels, note = (labels, "") if is_old_reading() else merge_spellings(labels, exact=True)
     paths = [path for path, _ in found]
     origins = None if gate is None else gate.number_files(paths)
-    return LabelledFiles(paths, Column("folder", "category", labels, origins=origins), [])
+    return LabelledFiles(paths, Column("folder", "category", labels, note=note, origins=origins), [])
 
 
 def in_table(data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str) -> LabelledFiles:
@@ -90,7 +94,8 @@ def labelled(rows: Rows, column: str, target: str) -> tuple[list[str | None], Co
         DataError: if there are no such columns.
     """
     texts, labels = rows.columns[column].values.cast(pl.String), rows.columns[target]
-    labels = replace(labels, values=labels.values.set(texts.is_null(), None))
+    markers = None if labels.markers is None else labels.markers.set(texts.is_null(), None)
+    labels = replace(labels, values=labels.values.set(texts.is_null(), None), markers=markers)
     missing = labels.values.null_count()
     more = [f"left out {missing:,} rows without `{column}` or `{target}`"] if missing else []
     return texts.to_list(), labels, [*rows.notes, *more]

@@ -25,6 +25,7 @@ from quorate.tasks.columns.encoding import as_text, places_of
 from quorate.tasks.columns.kinds import Column, decided
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.tables import SITE, chosen
+from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.vertical.binned import BinnedColumns
 
 
@@ -48,13 +49,13 @@ class Encoding:
 
     @property
     def kind_of_new_rows(self) -> Kind | None:
-        """What new rows have to hold; None: categories, which are recognised however they are written."""
-        return None if self.kind == "category" else "text" if self.kind == "key" else self.kind
+        """What new rows have to hold; None: it is decided by their cells, as version 0.3 did for categories."""
+        return None if self.kind == "category" and is_old_reading() else "text" if self.kind == "key" else self.kind
 
     def __call__(self, column: Column) -> tuple[Tensor, Tensor, bool]:
         """Return a column for `BinnedColumns.of`."""
         if self.edges is None:
-            texts = as_text(column)
+            texts = as_text(column.with_categories(self.entries) if self.kind == "category" else column)
             if self.kind == "category":
                 places = places_of(texts, self.entries, self.others)
             else:  # of codes, each character counts

@@ -1,3 +1,5 @@
+from datetime import date
+
 import pytest
 
 from quorate.core.errors import DataError
@@ -135,3 +137,57 @@ def test_yes_and_no_in_a_column_of_numbers_are_explained(tmp_path):
     with pytest.raises(DataError) as error:
         columns(tmp_path, {"smoker": repeated("Ja", "Nein"), "b": repeated("x", "y")}, smoker={"kind": "number"})
     assert error.value.hint == 'write values = {Ja = "1", Nein = "0"} below [columns.smoker] in site.toml'
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ("1_female", "2_male"),
+        ("1 - low", "2 - high"),
+        ("1 low", "2 high", "3 very high"),
+        ("3=often", "1=never"),
+        ("1:no", "2:yes"),
+        ("1st", "2nd", "3rd"),
+        ("4th", "5th"),
+        ("1_yes",),
+        ("1 never", "2", "3", "4", "5 always"),
+        ("-1_unknown", "0_no", "1_yes"),
+    ],
+)
+def test_codes_with_labels_are_categories(tmp_path, cells):
+    found = columns(tmp_path, {"a": repeated(*cells), "b": repeated("x", "y")})["a"]
+    assert (found.kind, found.values.to_list()) == ("category", repeated(*cells))
+
+
+@pytest.mark.parametrize("cells", [("5 tablets", "2 tablets"), ("5 mg",), ("5e0", "2e1")])
+def test_numbers_with_one_unit_are_no_codes(tmp_path, cells):
+    assert columns(tmp_path, {"a": repeated(*cells), "b": repeated("x", "y")})["a"].values[0] == 5
+
+
+@pytest.mark.parametrize(
+    "form",
+    ["%d-%b-%y", "%d %b %y", "%d. %B %y", "%b %d, %y", "%B %d, %y", "%d%b%y", "%d/%b/%y", "%d.%m.%y", "%m/%d/%y"],
+)
+@pytest.mark.parametrize("time", ["", " 00:00:00"])
+def test_years_of_two_digits_get_a_century_that_is_stated(tmp_path, form, time):
+    days = [date(1985, 3, 1), date(2015, 5, 16), date(2000, 2, 29)]
+    cells = {"a": [each.strftime(form).upper() + time for each in days], "b": ["x", "y", "x"]}
+    found = columns(tmp_path, cells)["a"]
+    assert found.values.to_list() == [(each - date(1970, 1, 1)).days for each in days]
+    assert found.note.endswith("years of two digits are 1985 to 2015")
+    assert columns(tmp_path, cells, a={"first_year": 1910})["a"].note.endswith("are 1915 to 2000")
+
+
+@pytest.mark.parametrize(
+    ("cells", "setting", "first"),
+    [
+        (["85-03-01", "99-12-31"], {"date": "year first"}, date(1985, 3, 1)),
+        ([f"2{day % 3}-03-{day}" for day in range(10, 29)], {"date": "year first"}, date(2021, 3, 10)),
+        (["01-Mar-29", "01-Mar-32"], {"first_year": 1920}, date(1929, 3, 1)),
+    ],
+)
+def test_doubtful_years_of_two_digits_are_refused_until_they_are_described(tmp_path, cells, setting, first):
+    cells = {"a": cells, "b": repeated("x", "y", rows=len(cells))}
+    with pytest.raises(DataError, match=f"write {next(iter(setting))} = "):
+        columns(tmp_path, cells)
+    assert columns(tmp_path, cells, a=setting)["a"].values[0] == (first - date(1970, 1, 1)).days

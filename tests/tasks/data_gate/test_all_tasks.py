@@ -134,6 +134,7 @@ def test_only_known_places_open_files_or_list_folders():
             "columns/delimited.py",
             "columns/files.py",
             "columns/workbook_process.py",
+            "columns/sheet_markup.py",
         ),  # after `open_file`
         *("columns/tables.py", "data/labelled_files.py", "images.py"),  # ask the gate for each file
         *("models/pretrained.py", "language/pretrained_blocks.py"),  # inside `loading`, which asks the gate

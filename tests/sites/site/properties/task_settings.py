@@ -169,6 +169,7 @@ TASKS = {
             "length": one(None, 4),
             "model": one(*[None] * 5, MODELS["text"], rare=("words", OWN_CODE)),
             "width": one(1),
+            "classes": one(None, ["no", "yes"]),
             "features": one(None, [CLASSES]),
         },
     ),

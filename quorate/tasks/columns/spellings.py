@@ -1,0 +1,74 @@
+"""Which texts are the same category, and which markers of missing values are categories after all."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection
+
+import polars as pl
+
+from quorate.tasks.columns.settings import is_yes_or_no
+from quorate.tasks.readers.old_reading import is_old_reading
+
+_INVISIBLE = re.compile("[\u00ad\u200b\u200e\u200f\u2060\ufeff]")
+_WHOLE = re.compile(r"^(-?\d+)\.0$")
+_SHOWN = 3  # spellings in a note
+
+
+def fold_invisible(text: str) -> str:
+    """Return a text without differences that a reader can't see: of blanks, and of how accents are encoded."""
+    return " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", text)).split())
+
+
+def fold_spelling(text: str) -> str:
+    """Return what all spellings of a category have in common; capitals and a final `.`, `,` or `;` don't count."""
+    if is_old_reading():
+        return " ".join(text.casefold().split())
+    plain = fold_invisible(text.casefold())
+    return _WHOLE.sub(r"\1", plain.rstrip(".,; ") or plain)
+
+
+def merge_spellings(text: pl.Series, exact: bool = False) -> tuple[pl.Series, str]:
+    """Return categories (n,), each in its most frequent spelling, and a note on the others; "" if there are none.
+
+    Args:
+        exact: Whether visible differences count.
+    """
+    counts = text.drop_nulls().rename("name").value_counts().rows()
+    usual, spellings = dict[str, str](), dict[str, str]()
+    for name, _ in sorted(counts, key=lambda each: (-each[1], len(each[0]), each[0])):
+        spelling = usual.setdefault(fold_invisible(name) if exact else fold_spelling(name), name)
+        if spelling != name:
+            spellings[name] = spelling
+    if not spellings:
+        return text, ""
+    shown = [f"`{name}` as `{spelling}`" for name, spelling in sorted(spellings.items())[:_SHOWN]]
+    return text.replace(spellings), f"read {', '.join(shown)}{', ...' * (len(spellings) > _SHOWN)}"
+
+
+def find_similar(names: Collection[str]) -> tuple[str, str] | None:
+    """Return two categories that differ only in capitals, accents, blanks or punctuation; None if there are none."""
+    seen = dict[str, str]()
+    for name in names:
+        plain = unicodedata.normalize("NFKD", name.casefold())
+        # Signs make grades and ranges differ, as in `A-` and `<5`, and so do marks between digits.
+        plain = re.sub(r"[\u0300-\u036f]|(?<!\d)[\s_.,;:!'\"`\u2019]|[.,;:!]$|(?<=[^\W\d])-(?=[^\W\d])", "", plain)
+        if plain and (other := seen.setdefault(plain, name)) != name:
+            return other, name
+    return None
+
+
+def is_category(marker: str, others: Collection[str]) -> bool:
+    """Return whether a text that can stand for a missing value is a category, judged by the column's other texts.
+
+    That is `None` beside `Mild`, `NA` beside `EU`, `Na` beside `Cl`, `-` beside `+`, and names such as `Nat`.
+    """
+    if others and all(map(is_yes_or_no, others)):
+        return False
+    if marker.lower() in ("none", "nil") or marker in ("Na", "Nan", "Nat", "NAT"):
+        return bool(others)
+    if marker in ("NA", "na"):
+        codes = [each for each in others if re.fullmatch("[A-Z]{2}" if marker == "NA" else "[a-z]{2}", each)]
+        return bool(codes) and all(len(each) <= 5 and each.isupper() == marker.isupper() for each in others)
+    return marker in ("-", "--") and "+" in others
