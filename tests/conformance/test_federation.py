@@ -10,9 +10,11 @@ import random
 import numpy as np
 import polars as pl
 import pytest
+import torch
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.runs import final_model, run
+from quorate.runs.federation import agreement
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.run_folder import recipe_of
@@ -300,6 +302,16 @@ def test_sites_with_other_classes_of_texts_need_only_their_names_in_the_recipe(t
     final = final_model.load_for_inputs(tmp_path / "run")
     rows = final.task.read_rows(tmp_path / "s1" / "t1.csv")
     assert [rows.classes[each] for each in final_model.outputs(final, rows.x).argmax(1)] == list(labels[1])
+
+
+def test_a_site_may_have_other_listed_classes_than_the_test_data_of_the_server(tmp_path):
+    labels = draw_sites(one_of(["a", "b"], ["a", "c"]))
+    write_tables(tmp_path, {"text": [[f"on {each}" for each in own] for own in labels], "label": labels})
+    recipe = build_recipe(tmp_path, {"name": "text", "file": "t?.csv", "classes": ["a", "b", "c"]})
+    server, site = (recipe.task(tmp_path / each) for each in ("s0", "s1"))
+    _, compare = agreement.comparison_of(site, torch.arange(len(site.train)), recipe)
+    assert agreement.columns_of(site) == agreement.columns_of(server)
+    assert not compare(agreement.description_of(server, recipe))
 
 
 SCRIPT = """

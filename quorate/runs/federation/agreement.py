@@ -141,6 +141,9 @@ def comparison_of(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict[str, f
         rows: (n,), positions of the client's training samples.
     """
     own = describe(task.train, rows, shared=False) if recipe.federation.compare_data else None
+    if own is not None and recipe.tables["task"].get("classes") and CLASSES in columns_of(task):
+        # The recipe numbers the classes by their names, and a site may have any of them.
+        own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
     return NOT_COMPARED if own is None else ({COMPARES: 1.0}, partial(differences, own))
 
 
