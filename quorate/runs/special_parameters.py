@@ -57,7 +57,7 @@ def note_unused_parameters(training: PreparedTask, program: str, exchange: Excha
     used, initial = training.gradient, training.initial()
     trial = Gradient(used.objective, used.layout, used.data, used.settings)
     try:
-        _, gradient = trial(initial.clone(), training.original_batch(0, 0, _SAMPLES))
+        _, gradient = trial(initial.clone(), training.original_batch(0, 0, _SAMPLES)._replace(stream=("trial", 0, 0)))
     except QuorateError:  # the first step raises it again, unless only a batch so small has it
         return exchange
     finally:

@@ -20,12 +20,12 @@ class CallMode(TorchFunctionMode):
         self._stack = ExitStack()
         if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing it takes seconds
             self._stack.enter_context(torch.compiler.set_stance("force_eager"))
-        super().__enter__()
+        super().__enter__()  # type: ignore[no-untyped-call]
         return self
 
     def __exit__(self, *details: object) -> None:
         """Stop receiving calls."""
-        super().__exit__(*details)
+        super().__exit__(*details)  # type: ignore[no-untyped-call]
         self._stack.close()
 
     def __torch_function__(

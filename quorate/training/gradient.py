@@ -351,7 +351,7 @@ class Gradient:
         if whole is not None and whole.assumed and not is_neutral and batch.normalizers is None:
             whole = self.normalize(parameters, [batch], keep=True)
             total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
-        if whole is not None:
+        if whole is not None and "trial" not in batch.stream:
             self.loss_weights.warn(whole, is_neutral)
         if (name := self._frozen.find_changed(frozen)) is not None:
             raise TaskError(

@@ -85,7 +85,8 @@ class _Origin(NamedTuple):
     selection: _From = _From.NOTHING
 
 
-class _Seen(NamedTuple):
+@dataclass(frozen=True)
+class _Seen:
     """A reduction of a trial: its value, and what its operand and its normaliser are computed from."""
 
     reduction: Reduction
@@ -204,7 +205,7 @@ def _classify(first: Trial, second: Trial, site: Site) -> Term | None:
     of_outputs = _From.INPUTS in one.count
     if reduction.function not in OF_CLASSES or reduction.options["target"].is_floating_point():
         return Term(site, varies=varies, of_outputs=of_outputs)
-    options = {name: reduction.options.get(name) for name in ("weight", "ignore_index")}
+    options: dict[str, Any] = {name: reduction.options.get(name) for name in ("weight", "ignore_index")}
     ignored, varies = options["ignore_index"], varies or options["weight"] is not None
     if not one.count and one.target == _From.TARGETS:
         for labels in _arrangements(ignored):

@@ -10,7 +10,8 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -36,7 +37,8 @@ _PASSING = (os.path.dirname(torch.__file__) + os.sep, __file__, call_mode.__file
 """Files whose functions only pass a call on."""
 
 
-class Reduction(NamedTuple):
+@dataclass(frozen=True)
+class Reduction:
     """One call that reduces.
 
     Args:

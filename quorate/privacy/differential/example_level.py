@@ -237,7 +237,10 @@ class PrivateGradient:
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # attention takes examples one by one
-                return vmap(of_one, in_dims=(None, 0, 0), randomness="different")(parameters, x, y)
+                stacked: tuple[Tensor, Tensor] = vmap(of_one, in_dims=(None, 0, 0), randomness="different")(
+                    parameters, x, y
+                )
+                return stacked
         except RecipeError:
             raise
         except Exception:  # it branches on values, for instance: one example after the other takes longer

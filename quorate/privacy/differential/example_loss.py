@@ -56,12 +56,12 @@ class ExampleLoss(CallMode):
         if weight is None:
             self._weights.append(kept.sum() / positions)
             self._limits.append(total.new_ones(()))
-            return total / positions
+            return total.div(positions)
         typical = (weight > 0).sum() / torch.where(weight > 0, 1 / weight, 0).sum()
         own = (weight.gather(0, torch.where(kept, target, 0).long().reshape(-1)) * kept.reshape(-1)).sum()
         self._weights.append(own / (positions * typical))
         self._limits.append(own / (kept.sum().clamp(min=1) * weight.max()))
-        return total / (positions * typical)
+        return total.div(positions * typical)
 
     def finish(self, loss: Any, output: Any) -> Any:
         """Return the loss as it is."""

@@ -37,7 +37,7 @@ WAYS = {  # workers, program, other tables; 5 workers or parts are unequal
     "coded_sgd": (6, {**FULL, "name": "coded_sgd"}, {}),
     "divided sharded": (5, {**FULL, "name": "sharded_sgd", "shards": "parameters"}, {}),
     "divided pipeline": (2, {"name": "pipeline", "batch": SAMPLES, "micro_batches": 5}, {}),
-    "divided copies": (6, {"name": "pipeline", "batch": 4, "micro_batches": 3}, {"mesh": {"stage": 2}}),
+    "divided copies": (6, {"name": "pipeline", "batch": 4, "micro_batches": 3}, {"mesh": {"data": 3, "stage": 2}}),
 }
 CASES = [(name, way) for name, way in product(LOSSES, WAYS) if LOSSES[name][1] is not own_loss or "divided" not in way]
 if not os.environ.get("QUORATE_ALL_CASES"):
