@@ -276,7 +276,7 @@ FEATURES = (
     *("serving.endpoint", "serving.generation", "serving.language", "serving.placement", "serving.private"),
     "serving.tiers",
     *("programs.cuts", "programs.private_prediction", "programs.schedules"),
-    *("tasks.embeddings", "tasks.language", "tasks.vertical"),
+    *("tasks.embeddings", "tasks.language", "tasks.vertical", "tasks.vision"),
     *("training.divided_training", "training.elastic_sampler", "training.embedding_training", "training.party_parts"),
     *("engines.elastic", "engines.federated_simulator", "engines.flower", "engines.grpc"),
     "engines.simulator.membership_epochs",

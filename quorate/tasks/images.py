@@ -1,44 +1,36 @@
 """Classify your own images: from a folder for each class, or from a table of files and labels.
 
-Images of all sizes and colours are scaled to one size by their shorter side, and cut in the middle. Those that are
-missing or damaged are left out, counted and named.
+A pretrained model gets them from its own image processor. For other models, they are scaled to one size by their
+shorter side, and cut in the middle. Those that are missing or damaged are left out, counted and named.
 """
 
 from __future__ import annotations
 
-import threading
-import warnings
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-import numpy as np
-import torch
-from PIL import Image, ImageOps
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core import limits
-from quorate.core.errors import DataError, RecipeError
+from quorate.core.errors import RecipeError
+from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, classified
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table
-from quorate.tasks.data_gate.gate import admit_file, get_gate
-from quorate.tasks.data_gate.rules import DataRefused
+from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
-from quorate.tasks.readers import LIMIT
+from quorate.tasks.vision.pixel_range import check_range
+from quorate.tasks.vision.reading import Reader, read_images
+from quorate.tasks.vision.transforms import DEVIATION as DEVIATION
+from quorate.tasks.vision.transforms import MEAN as MEAN
+from quorate.tasks.vision.transforms import Processed, Squares, Transform
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".gif", ".bmp", ".webp", ".tif", ".tiff")
-MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-"""Of the channels of ImageNet, by which most pretrained models expect their inputs to be scaled."""
-_LARGE = 1 << 24  # pixels, above which images are decoded one at a time
-_ONE_AT_A_TIME = threading.Lock()
-_SHOWN = 3  # damaged files in a note
+_SIZE = 64  # pixels, by default
 Colours = Literal["colour", "grey"]
 
 
@@ -52,9 +44,11 @@ def images(
     target: str = "label",
     test_folder: str = "",
     test: float = 0.2,
-    size: int = 64,
+    size: int = _SIZE,
     colours: Colours = "colour",
+    pixel_range: Annotated[Sequence[float], ADDED] = (),
     model: str = "cnn",
+    preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
     features: Sequence[Mapping[str, Any]] = (),
 ) -> Task:
     """Classify images.
@@ -67,11 +61,14 @@ def images(
         target: the table's column with the classes.
         test_folder: with a folder for each class, for the test; "": a share of the images is for the test.
         test: this share.
-        size: height and width of the inputs, in pixels.
+        size: height and width of the inputs, in pixels. With the default, a pretrained model's image processor decides.
         colours: "colour", or "grey" for one channel.
-        model: "cnn", with three convolutions; a pretrained one of `transformers`, such as "microsoft/resnet-50", which
-            takes colour images of `size = 224`; or your own function: "net.py:Net" is called with the numbers of
-            channels, pixels on a side, and classes.
+        pixel_range: the values of black and white in images of more than 8 bits, such as [0, 4095]; others are clipped.
+            (): the smallest and largest value in `folder`, which are stored with the run. A federation needs it.
+        model: "cnn", with three convolutions; a pretrained one of `transformers`, such as "microsoft/resnet-50"; or
+            your own function: "net.py:Net" is called with the numbers of channels, pixels on a side, and classes.
+        preprocessing: "0.3" reads images as that version did, for a federation with its sites: without the model's
+            image processor, and with 8 bits.
         features: the classes; (): decided by the data, and stored with the run.
 
     Returns:
@@ -80,124 +77,80 @@ def images(
 
     Raises:
         RecipeError: if a setting is out of range.
-        DataError: if there are no images, or too many for memory.
+        DataError: if there are no images, too many for memory, or they have no common scale.
     """
     if not 8 <= size <= 1024:
         raise RecipeError(f"`size` is a number of pixels from 8 to 1024; got {size}", "size = 64")
+    is_old = preprocessing == "0.3"
+    if is_old and pixel_range:
+        raise RecipeError('preprocessing = "0.3" has no `pixel_range`', "leave out one of them")
+    transform, how = _choose_transform(model, size, 3 if colours == "colour" else 1, is_old)
+    reader = Reader(transform, colours == "grey", check_range(pixel_range), is_old)
+    known = next(map(Feature.model_validate, features), None)
     given = in_table(data, file, path, target, folder) if file else in_folders(data, folder, SUFFIXES)
-    answer, whole, notes = _read(given, next(map(Feature.model_validate, features), None), size, colours)
+    answer, whole, notes, reader = _read(given, known, reader, chooses_range=True)
     x, y = whole.x, whole.y
     if test_folder:
-        _, held_out, more = _read(in_folders(data, test_folder, SUFFIXES), answer, size, colours)
+        _, held_out, more, _ = _read(in_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
         train, notes = whole, [*notes, *more]
     else:
         train, held_out = (Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test))
+    settled: dict[str, Any] = {"features": [answer.model_dump(mode="json", exclude_defaults=True)]}
+    if reader.pixel_range is not None and not pixel_range:
+        settled["pixel_range"] = list(reader.pixel_range)
     return Task(
         model=partial(_build, model, x.shape[1], size, len(answer.categories), recipe_folder),
         loss=functional.cross_entropy,
         train=train,
         test=held_out,
         metrics=measures.of_classes(answer.categories),
-        settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)]},
-        notes=notes,
+        settled=settled,
+        notes=[*notes, *how],
     )
 
 
+def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tuple[Transform, list[str]]:
+    """Return how images become the inputs of a model, and notes."""
+    if model == "cnn" or ":" in model or is_old:
+        return Squares(size, channels), []
+    from quorate.tasks.models.pretrained import count_channels, image_processor
+
+    processor, channels = image_processor(model), count_channels(model)
+    if channels not in (1, 3):
+        raise RecipeError(f"`{model}` takes images with {channels} channels", "name a model for grey or RGB images")
+    if processor is None:
+        note = f"`{model}` has no preprocessor_config.json, so images get the mean and deviation of ImageNet"
+        return Squares(size, channels), [note]
+    made = Processed(processor, None if size == _SIZE else size, channels)
+    note = f"the model's image processor makes inputs of {made.shape[1]} x {made.shape[2]} pixels"
+    return made, [note if made.square is None else f"{note}, from the middle square of each image"]
+
+
 def _read(
-    files: LabelledFiles, feature: Feature | None, size: int, colours: Colours
-) -> tuple[Feature, Data, list[str]]:
-    """Return the classes, the images (n, channels, size, size) that can be read with their classes, and notes."""
+    files: LabelledFiles, feature: Feature | None, reader: Reader, *, chooses_range: bool
+) -> tuple[Feature, Data, list[str], Reader]:
+    """Return the classes, the images that can be read with their classes, notes, and the reader with its range."""
     answer, y, places = classified(files.labels, feature)
-    channels = 3 if colours == "colour" else 1
-    if len(y) * channels * size * size * 4 > LIMIT:
-        raise DataError(f"{len(y)} images of {size} x {size} pixels take more than {LIMIT} bytes", "a smaller `size`")
-    what = f"{len(y)} images of {size} x {size} pixels"
-    limits.require_memory(what, len(y) * channels * size * size * 4, "a smaller `size`")
-    x, lost, kept = torch.empty(len(y), channels, size, size), dict[str, list[str]](), list[int]()
     paths = [files.paths[place] for place in places.tolist()]
-    gate = get_gate()
-    for path in paths:
-        admit_file(path)
-    with ThreadPoolExecutor(torch.get_num_threads()) as pool:
-        found = pool.map(partial(read_image, size=size, colours=colours), paths)
-        for place, (path, image) in enumerate(zip(paths, found, strict=True)):
-            if isinstance(image, str):
-                lost.setdefault(image, []).append(f"`{path.name}`")
-            else:
-                x[len(kept)] = image
-                kept.append(place)
-    notes = [_left_out(reason, names) for reason, names in lost.items()]
-    if not kept:
-        raise DataError(
-            f"none of {len(paths)} images can be read: {'; '.join(notes)}", "`folder` is where the files are"
-        )
+    x, kept, notes, reader = read_images(paths, reader, chooses_range=chooses_range)
     notes = [*files.notes, f"{len(kept):,} images of {len(answer.categories)} classes", *notes]
-    found_data = Data(x[: len(kept)], y[torch.tensor(kept)])
+    found, gate = Data(x, y[kept]), get_gate()
     if gate is not None and not gate.rules.person:  # several rows of a table may name the same image
-        return answer, found_data.set_origins(gate.number_files([paths[place] for place in kept])), notes
-    return answer, found_data.set_origins(files.labels.origins, places[torch.tensor(kept)]), notes
+        return answer, found.set_origins(gate.number_files([paths[place] for place in kept.tolist()])), notes, reader
+    return answer, found.set_origins(files.labels.origins, places[kept]), notes, reader
 
 
-def _left_out(reason: str, names: Sequence[str]) -> str:
-    more = ", ..." if len(names) > _SHOWN else ""
-    return f"left out {len(names)} {reason} image{'s' * (len(names) > 1)}: {', '.join(names[:_SHOWN])}{more}"
+def read_image(path: Path, size: int, colours: Colours, pixel_range: Sequence[float] = ()) -> Tensor | str:
+    """Return an image (channels, size, size) for a model without an image processor, or why it can't be read.
 
-
-def read_image(path: Path, size: int, colours: Colours) -> Tensor | str:
-    """Return an image (channels, size, size), or why it can't be read.
+    Args:
+        pixel_range: see `images`; (): the image is cut down to 8 bits by the range of its type.
 
     Raises:
         DataError: if it is within the limit of pixels, but can't be decoded in this machine's memory.
     """
-    mode = "RGB" if colours == "colour" else "L"
-    try:
-        if path.exists() and not path.is_file():  # opening a pipe would block
-            return "damaged"
-        with warnings.catch_warnings(action="ignore"), Image.open(path) as image:
-            if image.width * image.height > limits.IMAGE_PIXELS:
-                return "too large"
-            if image.format == "EPS":  # a program, which Pillow would have Ghostscript run
-                return "damaged"
-            image.draft(mode, (2 * size, 2 * size))  # JPEG files are decoded in a smaller size
-            with _ONE_AT_A_TIME if image.width * image.height > _LARGE else nullcontext():
-                pixels = _decode(image, mode, size)
-    except Image.DecompressionBombError:
-        return "too large"
-    except MemoryError as error:  # leaving it out would make the data depend on the machine
-        raise DataError(f"`{path}` is too large for this machine's memory", "save it with fewer pixels") from error
-    except DataRefused:
-        raise
-    except FileNotFoundError:
-        return "missing"
-    except Exception:  # decoders raise all kinds of errors
-        return "damaged"
-    x = torch.from_numpy(pixels.reshape(size, size, -1).copy()).permute(2, 0, 1).float() / 255
-    mean, deviation = (torch.tensor(each)[: len(x), None, None] for each in (MEAN, DEVIATION))
-    return (x - mean) / deviation
-
-
-def _decode(image: Image.Image, mode: str, size: int) -> np.ndarray:
-    """Return the pixels (size, size) or (size, size, 3) of an image's first frame."""
-    ImageOps.exif_transpose(image, in_place=True)
-    opaque = _opaque(image)
-    converted = opaque if opaque.mode == mode else opaque.convert(mode)
-    return np.asarray(ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR))
-
-
-def _opaque(image: Image.Image) -> Image.Image:
-    """Return an image of 8 bits without transparency: on white, as it is printed.
-
-    Pillow would show the colour below transparent pixels, which is often black, and cut off numbers above 255. Source:
-    its documentation, "Concepts", section "Modes".
-    """
-    if image.mode.startswith(("I", "F")):
-        pixels = np.asarray(image, dtype=np.float32)
-        most = 1.0 if image.mode == "F" and pixels.max() <= 1 else 255.0 if image.mode == "F" else 65535.0
-        return Image.fromarray((pixels * (255 / most)).clip(0, 255).astype(np.uint8))
-    if not image.has_transparency_data:
-        return image
-    with_alpha = image.convert("RGBA")
-    return Image.alpha_composite(Image.new("RGBA", image.size, "white"), with_alpha)
+    squares = Squares(size, 3 if colours == "colour" else 1)
+    return Reader(squares, colours == "grey", check_range(pixel_range), is_old=not pixel_range).read(path)
 
 
 def _build(model: str, channels: int, size: int, classes: int, folder: Path) -> nn.Module:

@@ -22,6 +22,10 @@ from quorate.engines.grpc.protocol import (
 )
 
 UNCHECKED_BASE = "it sends no digest of its base model, as versions before 0.4: make sure that it has the same weights"
+_OLD_IMAGES = (
+    "; version 0.3 ignores a model's image processor: install the same version everywhere, or write preprocessing ="
+    ' "0.3" in [task] wherever a later one runs'
+)
 
 
 def version_problem(hello: Hello) -> str | None:
@@ -52,7 +56,8 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     if BASE_WEIGHTS in fingerprints and BASE_WEIGHTS in hello.facts:
         allowed.add("task.model")  # the weights identify it, wherever a client has them
     if differ := [key for key in differing(*both) if key not in allowed]:
-        return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}"[:1000]
+        hint = _OLD_IMAGES if "task.preprocessing" in differ else ""
+        return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}{hint}"[:1000]
     if (problem := base_model_problem(hello.facts, fingerprints)) is not None:
         return problem
     if CLASSES in fingerprints and hello.facts.get(CLASSES, fingerprints[CLASSES]) != fingerprints[CLASSES]:

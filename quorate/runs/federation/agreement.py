@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor
 
+from quorate.core.errors import RecipeError
 from quorate.core.version import VERSION
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import (
@@ -39,6 +40,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
 from quorate.tasks.data.description import Description, describe, differences
+from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.identity import BaseIdentity
 
 _IGNORED = ("availability",)  # tables of a recipe that may differ between server and clients
@@ -108,7 +110,29 @@ def _limits(recipe: Recipe) -> dict[str, float]:
 def _compared(recipe: Recipe) -> dict[str, Any]:
     """Return a recipe's tables without what may differ."""
     tables = {key: table for key, table in recipe.tables.items() if key not in _IGNORED}
-    return tables | {"task": {key: value for key, value in tables["task"].items() if key not in _OWN}}
+    task = {key: value for key, value in tables["task"].items() if key not in _OWN}
+    if task["name"] == "images":
+        # Version 0.3 lacks this setting, and must be refused only where it would prepare images in another way.
+        is_old = task.pop("preprocessing", None) == "0.3" or (
+            recipe.base_model is not None and recipe.base_model.is_old
+        )
+        if not is_old and list_pretrained_models(task):
+            task["preprocessing"] = "auto"
+    return tables | {"task": task}
+
+
+def require_common_scale(task: Task, recipe: Recipe) -> None:
+    """Refuse deep images whose scale follows from one site's data: it would differ between sites, and must not be sent.
+
+    Raises:
+        RecipeError: with the setting to write.
+    """
+    if "pixel_range" in task.settled and "pixel_range" not in recipe.tables["task"]:
+        raise RecipeError(
+            "the images have more than 8 bits, and all sites of a federation must scale them alike",
+            "name the values of black and white in [task] of everybody's recipe, such as pixel_range = [0, 4095] for 12"
+            " bits; `quorate check` shows the range of this site's images",
+        )
 
 
 def columns_of(task: Task) -> dict[str, float]:

@@ -35,6 +35,7 @@ from quorate.runs.federation.agreement import (
     configuration,
     fingerprints_and_limits,
     protection_of,
+    require_common_scale,
 )
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agreed, is_settled
@@ -230,6 +231,7 @@ async def run_with_task(
         sends: is called with each reply before it is sent.
         gate: decides what leaves the client.
     """
+    require_common_scale(training.task, recipe)
     shard = training.shards[part]
     secrets = secrets_of(recipe, home, identity)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
@@ -256,6 +258,8 @@ async def run_with_task(
                     log(Problem(f"the trained model can't be saved: {error}"))
             return done
 
+    for note in training.task.notes if recipe.tables["task"]["name"] == "images" else ():
+        log(note)  # such as files that were left out, or values outside the common range
     for each in lines_of(facts_of(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)

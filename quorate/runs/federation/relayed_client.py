@@ -27,6 +27,7 @@ from quorate.runs.federation.agreement import (
     comparison_of,
     configuration,
     fingerprints,
+    require_common_scale,
 )
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
@@ -88,6 +89,7 @@ async def run_rank(
     torch.set_num_threads(1)
     require_settled(recipe)
     task = recipe.task(data)
+    require_common_scale(task, recipe)
     shard = shard_of(recipe, task, part)
     if not len(shard):
         raise RunError("this client has no samples to train on", "another --data or --part")

@@ -26,7 +26,14 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import base_model_of, columns_of, configuration, description_of, fingerprints
+from quorate.runs.federation.agreement import (
+    base_model_of,
+    columns_of,
+    configuration,
+    description_of,
+    fingerprints,
+    require_common_scale,
+)
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
@@ -132,6 +139,7 @@ async def run_server(
     require_settled(recipe)
     recipe = run_folder.as_begun(recipe, where)
     task = recipe.task(data)
+    require_common_scale(task, recipe)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
     require_trainable(recipe.program, training)
     if (where / "run.json").exists():

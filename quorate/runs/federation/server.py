@@ -37,6 +37,7 @@ from quorate.runs.federation.agreement import (
     description_of,
     fingerprints_and_limits,
     protection_of,
+    require_common_scale,
 )
 from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
 from quorate.runs.federation.description import expected, without_effect
@@ -195,8 +196,8 @@ async def run_server(
             recipe, address = await agree(run_server, recipe, identity, address, log, on_listening)
             on_listening = _known
     if (where / "run.json").exists():
-        require_same_recipe(where, recipe)
         recipe = run_folder.as_begun(recipe, where)
+        require_same_recipe(where, recipe)
         if run_folder.is_over(where):
             with run_folder.locked(where):
                 await inform(where, recipe, identity, address, log, on_listening)
@@ -207,6 +208,7 @@ async def run_server(
         log(Problem(warning))
     audited = bool(recipe.program.keywords.get("audits")) and not recipe.plan(recipe.workers).replicated_data
     training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
+    require_common_scale(training.task, recipe)
     for line in expected(recipe, training):
         log(line)
     if audited:

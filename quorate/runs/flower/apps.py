@@ -32,7 +32,7 @@ from quorate.federated.audits import require_data
 from quorate.federated.client import ClientTask, client_of
 from quorate.federated.remote_evaluation import compare
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import base_model_of
+from quorate.runs.federation.agreement import base_model_of, require_common_scale
 from quorate.runs.federation.client import secrets_of
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import (
@@ -126,6 +126,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
         place = number
     else:
         raise RunError(f"there is no part {number} of {count}", f"partition-id=0 .. partition-id={count - 1}")
+    require_common_scale(training.task, recipe)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     home, shard = Path(str(node.get("home") or HOMES)).expanduser(), training.shards[place]
     secrets = secrets_of(recipe, home / f"client-{number}")
@@ -169,6 +170,7 @@ def serve(
     torch.set_num_threads(1)
     recipe = run_folder.as_begun(recipe, where)
     training = training_of(recipe, data)
+    require_common_scale(training.task, recipe)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:
         require_data(training, recipe.workers)
     if (where / "run.json").exists():

@@ -60,6 +60,9 @@ def load_task(
         QuorateError: if the task can't be loaded, or is of another kind than the program trains.
     """
     make = task_function(task, folder, data)
+    is_stored = base is not None
+    if base is not None and base.is_old and task["name"] == "images":
+        make = partial(make, preprocessing="0.3")
     for name in list_pretrained_models(task):
         from quorate.tasks.models.base_model import find_base_model
 
@@ -78,6 +81,11 @@ def load_task(
     if getattr(made, "workload", None) is None:
         raise RecipeError(f"task `{task['name']}` must return a quorate.tasks.Task, got {made!r}")
     require_kind(type(made), task, program, folder)
+    if is_stored and task["name"] == "images" and "pixel_range" in made.settled:
+        raise DataError(
+            "these images have more than 8 bits, unlike those with which the run began",
+            "add their values of black and white to [task] of the run's recipe.toml, such as pixel_range = [0, 4095]",
+        )
     if isinstance(made, Task) and base is not None:
         made = replace(made, base_model=base)
     if isinstance(made, Task) and WEIGHTS in task and WEIGHTS not in make.keywords:

@@ -95,13 +95,15 @@ def image_processor(name: str) -> Any:
         has_own = read("preprocessor_config.json") or "image_processor" in read("processor_config.json")
         if not has_own and "pretrained_cfg" not in read("config.json"):  # where checkpoints of timm have it
             return None
-        try:
-            # Pillow's backend gives the same pixels whether or not a machine has torchvision.
-            return AutoImageProcessor.from_pretrained(name, backend="pil", **options)
-        except ImportError as error:
-            raise RecipeError(
-                f"the image processor of `{name}` needs another package: {short(error)}", "install that package"
-            ) from error
+        # Pillow's backend gives the same pixels whether or not a machine has torchvision.
+        return AutoImageProcessor.from_pretrained(name, backend="pil", **options)
+
+
+def count_channels(name: str) -> int:
+    """Return the number of channels of the images that a pretrained model takes; see `classifier`."""
+    with loading(name) as transformers:
+        config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
+        return int(getattr(getattr(config, "vision_config", config), "num_channels", 3))
 
 
 @contextmanager
@@ -127,6 +129,8 @@ def loading(name: str) -> Iterator[Any]:
             if gate is not None:
                 _admit_base_models(transformers, gate, name)
             yield transformers
+    except ImportError as error:  # as of a checkpoint of timm
+        raise RecipeError(f"`{name}` needs another package: {short(error)}", "install that package") from error
     except (OSError, ValueError) as error:
         raise RecipeError(
             f"the pretrained model `{name}` can't be loaded: {short(error)}",

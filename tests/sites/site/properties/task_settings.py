@@ -187,6 +187,8 @@ TASKS = {
             "test": _SHARE,
             "size": one(8, 9),
             "colours": one(None, None, "grey"),
+            "pixel_range": one(None, None, [0, 4095]),
+            "preprocessing": one(None, rare=("0.3",)),
             "model": one(*[None] * 5, MODELS["images"], rare=("cnn", OWN_CODE)),
             "features": one(None, [CLASSES]),
         },
