@@ -47,7 +47,15 @@ def find_base_model(
     """
     if expected is None or not expected.weights:
         place = _list_places(name, folder, expected)[0]
-        found = _identify(place, takes_images)
+        try:
+            found = _identify(place, takes_images)
+        except RecipeError as error:
+            if type(error) is not RecipeError or os.path.isdir(place) or not isinstance(error.__cause__, OSError):
+                raise
+            problem = (
+                f"{error.problem.removesuffix('.')}; it is no folder beside the recipe or in the working directory"
+            )
+            raise RecipeError(problem, f"{error.hint}; {VARIABLE}=FOLDER says where it is on this machine") from error
         if expected is not None:
             _warn(f"this run has no digest of its base model, as runs before version 0.4: `{place}` is used unchecked")
         elif os.environ.get(VARIABLE):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, fields, replace
@@ -69,6 +70,23 @@ class BaseIdentity:
             return self
         return replace(self, from_run=os.path.relpath(self.name, run.resolve()))
 
+    def require_base_of(self, run: Path, model: nn.Module) -> None:
+        """Refuse to begin with the adapters of a run that had another base model.
+
+        Raises:
+            RunError: if the model stores adapters only, and the digests differ.
+        """
+        if _is_stored_whole(model) or not (run / "run.json").is_file():
+            return
+        other = self.read(json.loads((run / "run.json").read_bytes()))
+        if any(
+            all(pair) and pair[0] != pair[1] for pair in ((self.weights, other.weights), (self.frozen, other.frozen))
+        ):
+            raise RunError(
+                f"the adapters in `{run}` were trained on other weights than those of this task's base model",
+                f"name the model with which that run began{other.name and f', `{other.name}`'}",
+            )
+
     def with_frozen(self, model: nn.Module, trained_later: Collection[str] = ()) -> BaseIdentity:
         """Return the identity with the digest of a model's frozen parameters, unless a checkpoint identifies them.
 
@@ -88,5 +106,9 @@ class BaseIdentity:
                 f" {frozen[:12] or 'empty'}, not {self.frozen[:12]}",
                 f"let the task load the same pretrained weights as then, and freeze the same layers; {IGNORE}",
             )
-        stored = bool(frozen) and dict(model.named_parameters()).keys() <= model.state_dict().keys()
-        return replace(self, frozen=frozen, frozen_stored=stored)
+        return replace(self, frozen=frozen, frozen_stored=bool(frozen) and _is_stored_whole(model))
+
+
+def _is_stored_whole(model: nn.Module) -> bool:
+    """Return whether a model's state dict has all its parameters, and not only adapters."""
+    return dict(model.named_parameters()).keys() <= model.state_dict().keys()

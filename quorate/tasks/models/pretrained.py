@@ -130,7 +130,8 @@ def loading(name: str) -> Iterator[Any]:
                 _admit_base_models(transformers, gate, name)
             yield transformers
     except ImportError as error:  # as of a checkpoint of timm
-        raise RecipeError(f"`{name}` needs another package: {short(error)}", "install that package") from error
+        reason = " ".join(str(error).split()).partition(". ")[0]
+        raise RecipeError(f"`{name}` needs another package: {reason}", "install that package") from error
     except (OSError, ValueError) as error:
         raise RecipeError(
             f"the pretrained model `{name}` can't be loaded: {short(error)}",

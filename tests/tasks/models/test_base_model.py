@@ -115,6 +115,14 @@ def test_a_run_without_a_digest_is_used_with_a_note(project):
         assert serving.load(project / "run").width == 16
 
 
+def test_adapters_are_continued_only_on_their_base_model(project):
+    (project / "recipe.toml").write_text(RECIPE.replace("length", 'weights = "run", length'))
+    training_of(load(project / "recipe.toml"), project)
+    change_weight(project / "base")
+    with pytest.raises(RunError, match="were trained on other weights"):
+        training_of(load(project / "recipe.toml"), project)
+
+
 def test_a_damaged_checkpoint_is_refused(project):
     (project / "base" / "model.safetensors").write_bytes(b"cut short")
     with pytest.raises(RecipeError, match="files are damaged"):
