@@ -203,9 +203,10 @@ class Checkpoint(NamedTuple):
 
 def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     """Return a causal model in float32, and what its files hold."""
-    options = options_of(name)
-    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options)
-    has_encoder = getattr(transformers.AutoConfig.from_pretrained(name, **options), "is_encoder_decoder", False)
+    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
+    has_encoder = getattr(
+        transformers.AutoConfig.from_pretrained(name, **options_of(name)), "is_encoder_decoder", False
+    )
     dtypes = {key: each.dtype for key, each in model.state_dict().items()}
     missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
     return model.float(), Checkpoint(dtypes, missing, has_encoder)

@@ -85,10 +85,8 @@ def image_processor(name: str) -> Any:
     with loading(name) as transformers:
         from transformers.models.auto.image_processing_auto import AutoImageProcessor  # this needs no torchvision
 
-        options = options_of(name)
-
         def read(file: str) -> dict[str, Any]:
-            lenient = {"revision": options.get("revision"), "_raise_exceptions_for_missing_entries": False}
+            lenient = {"revision": options_of(name).get("revision"), "_raise_exceptions_for_missing_entries": False}
             path = transformers.utils.cached_file(name, file, **lenient)
             return {} if path is None else dict(json.loads(Path(path).read_bytes()))
 
@@ -96,7 +94,7 @@ def image_processor(name: str) -> Any:
         if not has_own and "pretrained_cfg" not in read("config.json"):  # where checkpoints of timm have it
             return None
         # Pillow's backend gives the same pixels whether or not a machine has torchvision.
-        return AutoImageProcessor.from_pretrained(name, backend="pil", **options)
+        return AutoImageProcessor.from_pretrained(name, backend="pil", **options_of(name))
 
 
 def count_channels(name: str) -> int:

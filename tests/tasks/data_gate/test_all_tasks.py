@@ -12,6 +12,7 @@ import quorate
 from quorate.core import registry
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
+from quorate.tasks.models.pretrained import options_of
 from tests.tasks.data_gate.sites import load, table, ward, write
 
 ROOT = Path(quorate.__file__).parent
@@ -136,9 +137,10 @@ def test_only_known_places_open_files_or_list_folders():
             "columns/workbook_process.py",
             "columns/sheet_markup.py",
         ),  # after `open_file`
-        *("columns/tables.py", "data/labelled_files.py", "images.py"),  # ask the gate for each file
+        *("columns/tables.py", "data/labelled_files.py", "vision/decoding.py"),  # ask the gate for each file
         *("models/pretrained.py", "language/pretrained_blocks.py"),  # inside `loading`, which asks the gate
-        *("columns/site_files.py", "digits.py", "script.py"),  # read none of a site's data
+        *("models/base_model.py", "models/digests.py"),  # likewise
+        *("columns/site_files.py", "digits.py", "script.py", "models/identity.py"),  # read none of a site's data
     }
 
 
@@ -150,4 +152,7 @@ def test_no_model_may_bring_its_own_code():
         if name in ("from_pretrained", "from_config")
     ]
     assert calls
-    assert [file for file, node in calls if "trust_remote_code=False" not in ast.unparse(node)] == []
+    assert options_of("a/model") == {"trust_remote_code": False}  # and the revision, if a run has stored one
+    for file, node in calls:
+        needed = "**options_of(" if node.func.attr == "from_pretrained" else "trust_remote_code=False"
+        assert needed in ast.unparse(node), file
