@@ -11,14 +11,16 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import measures
-from quorate.tasks.columns.encoding import Feature, classified
+from quorate.tasks.columns.encoding import Feature, build_classes, classified
+from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table
 from quorate.tasks.data_gate.gate import get_gate
@@ -49,6 +51,7 @@ def images(
     pixel_range: Annotated[Sequence[float], ADDED] = (),
     model: str = "cnn",
     preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
+    classes: Annotated[Sequence[str], ADDED] = (),
     features: Sequence[Mapping[str, Any]] = (),
 ) -> Task:
     """Classify images.
@@ -69,7 +72,9 @@ def images(
             your own function: "net.py:Net" is called with the numbers of channels, pixels on a side, and classes.
         preprocessing: "0.3" reads images as that version did, for a federation with its sites: without the model's
             image processor, and with 8 bits.
-        features: the classes; (): decided by the data, and stored with the run.
+        classes: the names of all classes; (): those that the data have. With them, a site of a federation may lack
+            some, and its server needs no data.
+        features: the classes as a run stores them; (): they follow from `classes`, or from the data.
 
     Returns:
         A task with x (n, channels, size, size), float32, of mean 0 and variance 1 for usual photographs, and y (n,),
@@ -87,19 +92,36 @@ def images(
     transform, how = _choose_transform(model, size, 3 if colours == "colour" else 1, is_old)
     reader = Reader(transform, colours == "grey", check_range(pixel_range), is_old)
     known = next(map(Feature.model_validate, features), None)
-    given = in_table(data, file, path, target, folder) if file else in_folders(data, folder, SUFFIXES)
-    answer, whole, notes, reader = _read(given, known, reader, chooses_range=True)
-    x, y = whole.x, whole.y
-    if test_folder:
-        _, held_out, more, _ = _read(in_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
-        train, notes = whole, [*notes, *more]
+    known = known or (build_classes(target if file else "folder", classes) if classes else None)
+    try:
+        given = (
+            in_table(data, file, path, target, folder, known.categories if known else ())
+            if file
+            else in_folders(data, folder, SUFFIXES)
+        )
+    except MissingFile as error:  # a server knows the classes from the recipe, and a trained model from its run
+        if known is None:
+            if (error.hint or "").startswith("did you mean"):
+                raise
+            hint = 'the server of a federation needs no data with classes = ["...", "..."] in [task]'
+            raise MissingFile(error.problem, "; ".join(filter(None, (error.hint, hint)))) from error
+        answer, notes = known, list[str]()
+        x, y = torch.zeros(0, *transform.shape), torch.zeros(0, dtype=torch.int64)
+        train: Data = AbsentData(x, y, error)
+        held_out = Data(x, y)
     else:
-        train, held_out = (Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test))
+        answer, train, notes, reader = _read(given, known, reader, chooses_range=True)
+        if test_folder:
+            _, held_out, more, _ = _read(in_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
+            notes += more
+        else:
+            x, y, origins = train.x, train.y, train.origins
+            train, held_out = (Data(x[part], y[part]).set_origins(origins, part) for part in divided(len(x), test))
     settled: dict[str, Any] = {"features": [answer.model_dump(mode="json", exclude_defaults=True)]}
     if reader.pixel_range is not None and not pixel_range:
         settled["pixel_range"] = list(reader.pixel_range)
     return Task(
-        model=partial(_build, model, x.shape[1], size, len(answer.categories), recipe_folder),
+        model=partial(_build, model, transform.shape[0], size, len(answer.categories), recipe_folder),
         loss=functional.cross_entropy,
         train=train,
         test=held_out,

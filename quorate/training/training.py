@@ -118,7 +118,10 @@ class Training:
         from quorate.tasks.models.identity import BaseIdentity
 
         names = [name.removeprefix("model.") for name in trained_later]
-        return (self.task.base_model or BaseIdentity()).with_frozen(objective.model, names)
+        found = (self.task.base_model or BaseIdentity()).with_frozen(objective.model, names)
+        if self.task.weights is not None:
+            found.require_base_of(self.task.weights, objective.model)
+        return found
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that training changes."""

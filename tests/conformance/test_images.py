@@ -1,5 +1,6 @@
 """The inputs of the task `images` are those of the model's own processor, and deep images those that numpy gives."""
 
+import asyncio
 import json
 import tomllib
 
@@ -11,9 +12,11 @@ from PIL import Image
 import quorate
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.runs.federation.agreement import fingerprints, require_common_scale
+from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.images import images
 from tests.conformance.image_files import write_png, write_tiff
+from tests.engines.federation_lab import create_identities, lab
 
 MEAN, DEVIATION = np.array([0.485, 0.456, 0.406]), np.array([0.229, 0.224, 0.225])
 RECIPE = {
@@ -141,6 +144,42 @@ def test_a_run_predicts_with_the_scale_of_its_training_and_a_federation_needs_on
     recipe = resolve(whole, "new", tmp_path)
     with pytest.raises(RecipeError, match="must scale them alike"):
         require_common_scale(recipe.task(tmp_path / "later"), recipe)
+
+
+@pytest.mark.integration
+def test_sites_with_other_classes_share_a_scale_and_their_server_needs_no_images(tmp_path, without_reports):
+    for site, names in enumerate((["dark"], ["dark", "light"])):
+        for name in names:
+            (tmp_path / str(site) / "all" / name).mkdir(parents=True)
+            for number in range(10):
+                values = np.full((8, 8, 1), number + (3000 if name == "light" else 100), np.uint16)
+                write_png(tmp_path / str(site) / "all" / name / f"{number}.png", values)
+    task = {"name": "images", "folder": "all", "size": 8, "classes": ["light", "dark"], "pixel_range": [0, 4095]}
+    program = {"name": "federated", "rounds": 1, "batch": 4}
+    whole = RECIPE | {"workers": 2, "task": task, "program": program, "comparison": {"clients": 0}}
+    recipe = resolve(whole, "sites", tmp_path)
+
+    async def federate():
+        async with lab(tmp_path, recipe, create_identities(tmp_path / "identities", 2)) as it:
+            await asyncio.gather(
+                *(
+                    run_client(
+                        it.identity(site),
+                        recipe,
+                        tmp_path / f"home{site}",
+                        data=tmp_path / str(site),
+                        log=it.log.append,
+                    )
+                    for site in range(2)
+                )
+            )
+            return await it.server, it.log
+
+    result, log = asyncio.run(asyncio.wait_for(federate(), 120))
+    assert result["steps"] == 1
+    assert sum("scaled alike, by pixel_range = [0, 4095]" in each for each in log) == 2
+    second = recipe.task(tmp_path / "1")
+    assert (second.train.y.numpy() == (shares(second)[:, 0, 0, 0] > 0.5)).all()
 
 
 # Image processors

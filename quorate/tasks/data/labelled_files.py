@@ -70,7 +70,9 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
     return LabelledFiles(paths, Column("folder", "category", labels, note=note, origins=origins), [])
 
 
-def in_table(data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str) -> LabelledFiles:
+def in_table(
+    data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str, classes: Sequence[str] = ()
+) -> LabelledFiles:
     """Return the files that a table names.
 
     Args:
@@ -78,11 +80,14 @@ def in_table(data: Path | None, file: str | Sequence[str], path: str, target: st
         path: the column of the files' names.
         target: the column of their classes.
         folder: below the data folder, where the files are; "": there.
+        classes: their names, if they are known; these are never read as missing values.
 
     Raises:
         DataError: if the table can't be read, or has no such columns.
     """
     rows, root = read_rows(data, file, texts=[path]), require_folder(data) / folder
+    if classes:
+        rows.columns[rows.columns.spelt(target)] = rows.columns[target].with_categories(classes)
     names, labels, notes = labelled(rows, path, target)
     return LabelledFiles([root / (name or "") for name in names], labels, notes)
 

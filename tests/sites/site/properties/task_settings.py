@@ -189,6 +189,7 @@ TASKS = {
             "colours": one(None, None, "grey"),
             "pixel_range": one(None, None, [0, 4095]),
             "preprocessing": one(None, rare=("0.3",)),
+            "classes": one(None, ["no", "yes"]),
             "model": one(*[None] * 5, MODELS["images"], rare=("cnn", OWN_CODE)),
             "features": one(None, [CLASSES]),
         },
