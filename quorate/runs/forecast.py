@@ -16,6 +16,7 @@ from quorate.runs.energy import in_words
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
+from quorate.runs.special_parameters import check_parameters
 from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
 from quorate.tasks.data import readable
@@ -76,6 +77,7 @@ def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
             raise
         return [("forecast", f"not known, as the task can't be loaded: {error.problem}")]
     kind.require_possible(recipe, training)
+    check_parameters(recipe, training)
     with _threads(recipe.simulator.threads):
         recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=True)
     if is_changed:

@@ -11,7 +11,9 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.missing_gradients import find_marked
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
+from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Gradient
+from quorate.training.optimizer import Optimizer
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -20,16 +22,19 @@ _SENDING_GRADIENTS = ("synchronous_sgd", "parameter_server", "sharded_sgd", "rea
 _SAMPLES = 2  # of the trial; few, so that a model with experts uses only some
 
 
-def check_parameters(training: PreparedTask, program: str) -> None:
-    """Refuse parameters that a run can't store, or that would differ between its workers.
+def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
+    """Refuse parameters that a run can't store or that would differ between workers, and a script's unfit optimizer.
 
     Raises:
         RecipeError: for these.
     """
-    if type(training) is not Training:
+    if not isinstance(training, Training):
         return
     if training.layout.dtype == torch.complex128:
         raise RecipeError("a run can't store parameters of the dtype complex128", "use `torch.complex64`")
+    program, optimizer = recipe.tables["program"]["name"], recipe.program.keywords.get("optimizer")
+    if isinstance(optimizer, Optimizer) and training.has_common_batches:
+        optimizer.check(training.layout)
     if program != "volunteers" and (training.size == 1 or program not in _SENDING_GRADIENTS):
         return
     for name, module in training.gradient.objective.model.named_modules():
@@ -49,7 +54,7 @@ def note_unused_parameters(training: PreparedTask, program: str, exchange: Excha
     Returns:
         The exchange with that layout.
     """
-    if type(training) is not Training or program not in _SENDING_GRADIENTS:
+    if not isinstance(training, Training) or not training.has_common_batches or program not in _SENDING_GRADIENTS:
         return exchange
     is_mean = isinstance(exchange.codec, Identity) and not exchange.needs_individual_updates
     if is_mean and program not in _RECOMBINING and not training.layout.dtype.is_complex:  # products lose signs of 0

@@ -39,6 +39,8 @@ _ANY_OUTPUT = 0.37  # a logit, a probability, and unlike any target
 class DividedTraining(Training):
     """The data of a task, and the units of its model; see `Training` for the arguments."""
 
+    has_common_batches = False
+
     ranks_overlap: ClassVar[bool] = True
     measured_jointly: ClassVar[bool] = True  # no worker has the whole model
 

@@ -87,6 +87,8 @@ class ElasticTraining(Training):
         batch: samples per worker and step, unless a worker has a batch size of its own; "full": all data, divided.
     """
 
+    has_common_batches = False
+
     def __init__(self, task: Task, rand: Rand, batch: int | Literal["full"]) -> None:
         super().__init__(task, lambda data, size, rand: [torch.arange(len(data))], 1, rand)
         self._batch = batch

@@ -161,6 +161,9 @@ class Optimizer:
         """The learning rate, torch's default if none is set."""
         return float(self.build([nn.Parameter(torch.zeros(1, 1))]).param_groups[0]["lr"])
 
+    def check(self, layout: Layout) -> None:
+        """Raise a RecipeError if the optimizer can't be made for a model; the settings are checked already."""
+
     def update(self, layout: Layout) -> Update:
         """Return the optimizer's step for parameters of a layout."""
         return Update(self, layout)

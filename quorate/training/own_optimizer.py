@@ -69,6 +69,10 @@ class OwnOptimizer(Optimizer):
             return self._updates[0].first_lr
         return float(self.made_for(nn.Linear(1, 1))[0].param_groups[0]["lr"])
 
+    def check(self, layout: Layout) -> None:
+        """Call the function with the model, and raise a RecipeError if its result can't be used."""
+        self.update(layout).settings_at(0)
+
     def update(self, layout: Layout) -> OwnUpdate:
         """Return the optimizer's step for the parameters of a module."""
         if layout.module is None:
@@ -103,6 +107,11 @@ class OwnOptimizer(Optimizer):
             raise RecipeError(
                 f"`{self.name}` must return an optimizer of torch, or (optimizer, scheduler); got"
                 f" {type(optimizer).__name__}"
+            )
+        if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
+            raise RecipeError(
+                f"`{self.name}` returns `{type(optimizer).__name__}`, but a step gets one dense gradient",
+                "use torch.optim.Adam",
             )
         if scheduler is not None:
             self._check_scheduler(scheduler)
@@ -155,28 +164,31 @@ class OwnUpdate(Update):
         """The settings of all groups, by the number of the scheduler's steps."""
         return [_settings(self._made[1])]
 
-    def _groups(self, steps: int) -> list[dict[str, Any]]:
+    def settings_at(self, steps: int) -> list[dict[str, Any]]:
         """Return the settings of all groups after a number of the optimizer's steps."""
         _, optimizer, scheduler = self._made
         number = steps // self.optimizer.scheduler_interval if scheduler is not None else 0
-        while len(self._schedule) <= number:
-            _set_groups(optimizer, self._schedule[-1])
+        schedule = self._schedule
+        while len(schedule) <= number:
+            _set_groups(optimizer, schedule[-1])
             try:
                 with warnings.catch_warnings():
                     warnings.simplefilter("ignore")  # of torch, that the optimizer has not stepped
                     scheduler.step()
             except Exception as error:
+                for name in ("_made", "_schedule", "_last", "_first_state"):  # another client may use the update
+                    vars(self).pop(name, None)
                 raise RecipeError(
-                    f"the scheduler of `{self.optimizer.name}` failed in step {len(self._schedule)}: {short(error)}",
+                    f"the scheduler of `{self.optimizer.name}` failed in step {len(schedule)}: {short(error)}",
                     "give it all steps of the run; in a federation, rounds times the largest client's steps a round",
                 ) from error
-            self._schedule.append(_settings(optimizer))
-        return self._schedule[number]
+            schedule.append(_settings(optimizer))
+        return schedule[number]
 
     @property
     def first_lr(self) -> float:
         """The learning rate of the first group in the first step."""
-        return float(self._groups(0)[0]["lr"])
+        return float(self.settings_at(0)[0]["lr"])
 
     def scheduled(self, state: Tree, step: int) -> Tree:
         """Return a state with which the scheduler is at a step, counted from 0."""
@@ -187,7 +199,7 @@ class OwnUpdate(Update):
         steps, learnt = _steps_of(state), branch(state, _GROUPS)
         groups = [
             each | ({"lr": each["lr"] * factor} if factor != 1 else {}) | _from_tensors(branch(learnt, str(number)))
-            for number, each in enumerate(self._groups(steps))
+            for number, each in enumerate(self.settings_at(steps))
         ]
         _set_groups(optimizer, groups)
         skipped = self._missing(gradient).union(self.layout.frozen or ())
@@ -220,7 +232,7 @@ class OwnUpdate(Update):
         return {}
 
     @cached_property
-    def _first_state(self) -> dict[nn.Parameter, dict[str, Any]]:
+    def _first_state(self) -> dict[Tensor, dict[str, Any]]:
         """The state that the optimizer's constructor has made, as Adagrad's does."""
         return {parameter: dict(held) for parameter, held in self._made[1].state.items() if held}
 
@@ -230,7 +242,7 @@ class OwnUpdate(Update):
         optimizer.state.clear()
         for name, parameter in named.items():
             parameter.data = views[name]
-            if held := _from_tensors(branch(state, state_key(name))) or copy.deepcopy(first.get(parameter)):
+            if held := _from_tensors(branch(state, state_key(name))) or copy.deepcopy(first.get(parameter, {})):
                 optimizer.state[parameter] = held
 
     def _saved(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:

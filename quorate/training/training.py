@@ -64,6 +64,8 @@ class Training:
     """Whether some workers begin a step before others have ended the last one, so that each counts its bytes."""
     in_loop: ClassVar[bool] = False
     """Whether a user's own loop computes gradients and updates, so that a program can't try them."""
+    has_common_batches: ClassVar[bool] = True
+    """Whether each worker can compute the gradient of the first worker's first batch, with the whole model."""
     old_rules = False
     """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
     _counted: tuple[Any, Any, Any, Normalizers] | None = None

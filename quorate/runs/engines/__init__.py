@@ -101,11 +101,13 @@ class Engine:
             QuorateError: if the recipe can't be run here.
         """
         from quorate.runs.self_check import run_self_check
+        from quorate.runs.special_parameters import check_parameters
 
         kind = workloads.of(recipe, size)
         with readable():
             training = self.load(recipe, size, data)
         kind.require_possible(recipe, training)
+        check_parameters(recipe, training)
         for note in (*training.task.notes, *kind.expected(recipe, training), *describe_loss(recipe, training)):
             log(note)
         recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)

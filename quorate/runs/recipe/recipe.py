@@ -56,7 +56,6 @@ from quorate.runs.recipe.schema import (
     refuse_misplaced,
     without_none,
 )
-from quorate.runs.special_parameters import check_parameters
 from quorate.tasks import Task
 from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
@@ -153,7 +152,6 @@ class Recipe:
         task = self._load(data)
         kind = task.workload or ("replicated" if plan.divided and not divided else plan.workload)
         prepared: PreparedTask = registry.named("quorate.runs.workloads", kind)().load(self, task, size, device)
-        check_parameters(prepared, self.tables["program"]["name"])
         return prepared
 
     @property

@@ -14,6 +14,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError
+from quorate.runs.forecast import summary
 from quorate.runs.run import recipe_of
 from tests.conformance.training import parameter_models as models
 from tests.forked import as_torchrun
@@ -196,6 +197,7 @@ def test_a_lazy_module_is_initialized(tmp_path):
         ({"name": "parameter_server"}, {"codec": [{"name": "top_k", "ratio": 0.3}]}),
         ({"name": "sharded_sgd", "shards": "states"}, {"codec": [{"name": "int8"}]}),
         ({"name": "local_sgd"}, {}),
+        ({"name": "coded_sgd"}, {"code": {"name": "cyclic", "s": 0}}),
         ({"name": "volunteers", "micro_batch": 1}, {}),
         ({"name": "gossip"}, {}),
         ({"name": "federated", "rounds": 2, "cohort": 2}, {}),
@@ -220,6 +222,12 @@ def test_a_clients_scheduler_continues_in_each_round(optimizer, tmp_path):
     run = simulate(task, tmp_path, 3, OPTIMIZERS[optimizer], program)
     expected = plain_loop(task, OPTIMIZERS[optimizer], [[0]] * 8, reset_every=2)
     torch.testing.assert_close(run.model.state_dict(), expected, rtol=1e-9, atol=1e-9)
+
+
+def test_check_refuses_what_a_run_would():
+    optimizer = {"name": f"{models.__name__}:on_plateau"}
+    with pytest.raises(QuorateError, match="depends on a measure"):
+        summary(recipe_of(task_of(models.Plain), {"optimizer": optimizer}), None)
 
 
 def test_a_scheduler_that_needs_a_measure_is_refused(tmp_path):
