@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode
 
 from quorate.tasks.normalizer import FUNCTIONS, count_terms, reduction_of
+from quorate.training.call_mode import CallMode
 
 _LOSSES = frozenset([*FUNCTIONS.values(), functional.gaussian_nll_loss])
 
@@ -27,9 +27,10 @@ class LossCall(NamedTuple):
     scores: Tensor
     target: Tensor
     options: Mapping[str, Any]
+    result: Tensor
 
 
-class LossCalls(TorchFunctionMode):
+class LossCalls(CallMode):
     """A context that records the calls of torch's loss functions.
 
     Args:
@@ -43,14 +44,13 @@ class LossCalls(TorchFunctionMode):
         """The names of all functions of torch that were called."""
         self._substitute = substitute
 
-    def __torch_function__(
-        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        self.names.add(getattr(func, "__name__", ""))
-        result = func(*args, **(kwargs or {}))
-        if inspect.isfunction(func) and func in _LOSSES:
-            options = dict(inspect.signature(func).bind(*args, **(kwargs or {})).arguments)
-            self.calls.append(LossCall(func, options.pop("input"), options.pop("target"), options))
+    def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
+        """Call a function of torch, and record it."""
+        self.names.add(getattr(function, "__name__", ""))
+        result = function(*args, **named)
+        if inspect.isfunction(function) and function in _LOSSES:
+            options = dict(inspect.signature(function).bind(*args, **named).arguments)
+            self.calls.append(LossCall(function, options.pop("input"), options.pop("target"), options, result))
             if self._substitute is not None and reduction_of(options) == "none":
                 return self._substitute(result)
         return result

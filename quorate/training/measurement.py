@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.tasks import Data, accuracy, count_correct, own_loss
+from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
 from quorate.tasks.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
 from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import fits_in_memory
@@ -34,8 +34,8 @@ _TOO_LARGE = (
     " over samples, declare that: `{name}.normalizer = len`"
 )
 _NOT_EXACT = (
-    "the test loss is a mean over batches, weighted by their samples, since the denominator of the loss is not known;"
-    " declare it for a loss function: `loss.normalizer = lambda y: (y != PAD).sum()`"
+    "the test loss is a mean over batches, which may differ from the loss of the whole set; if a loss function is a"
+    " mean, declare its denominator: `loss.normalizer = lambda y: (y != PAD).sum()`"
 )
 
 
@@ -69,6 +69,10 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     first = list(islice(rest, 2))
     if len(first) < 2:
         return measure_whole(measures, *first[0]) if first else ({}, {})
+    of_probabilities = Accuracy(0.5, ignored=IGNORED)
+    measures = {
+        name: of_probabilities if each is accuracy_of_probabilities else each for name, each in measures.items()
+    }
     means = {name: _Mean(each, name == LOSS) for name, each in measures.items() if name == LOSS or _is_mean(each)}
     others = {name: each for name, each in measures.items() if name not in means}
     held: list[tuple[Any, Tensor]] | None = []
@@ -113,6 +117,7 @@ class _Mean:
         self._adds_up = is_loss and is_sum(measure)
         self.may_be_padded = is_loss and not (measure is own_loss or unwrap_loss(measure) or _is_mean(measure))
         """Whether it is a loss of the user, which is better applied to all pieces at once."""
+        self._factor: float | None = None
         self.is_exact = True
         self.problem: str | None = None
 
@@ -139,8 +144,14 @@ class _Mean:
             value = float(measure(output, y))
         if self._adds_up:
             return value, 1.0
-        known = (getattr(piece, "normalizer", None), compute_normalizer(measure, y), recorded.compute_normalizer())
+        known = (getattr(piece, "normalizer", None), compute_normalizer(measure, y))
         weight = next((each for each in known if each is not None), None)
+        if weight is None and (weight := recorded.compute_normalizer()):
+            # Only a multiple of torch's losses is a mean, too; their root is not.
+            terms = sum(float(call.result) for call in recorded.calls)
+            if terms:
+                self._factor = value / terms if self._factor is None else self._factor
+                self.is_exact &= math.isclose(value / terms, self._factor, rel_tol=1e-5)
         if weight is None:
             weight, self.is_exact = len(y), False
         return (value * weight if weight else 0.0), weight

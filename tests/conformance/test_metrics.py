@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.federated.evaluation import ClientEvaluator
+from quorate.runs import final_model
 from quorate.runs.diagnosis import tested
 from quorate.tasks import Task, accuracy, own_loss
 from quorate.tasks.clicks import log_loss
@@ -264,9 +266,10 @@ def test_large_outputs_give_exact_values_or_a_reason(loss, large):
     assert "needs the outputs for all test data at once" in problems["auc"]
 
 
-def test_a_mean_over_batches_is_never_silent(large):
+@pytest.mark.parametrize("mean", [lambda o, y: (o - y).square().mean(), functional.mse_loss])
+def test_a_mean_over_batches_is_never_silent(mean, large):
     with pytest.warns(QuorateWarning, match="the test loss is a mean over batches"):
-        measure(Task(Scores, lambda o, y: (o - y).square().mean().sqrt(), (FOUR, LABELS), (FOUR, LABELS)))
+        measure(Task(Scores, lambda o, y: mean(o, y).sqrt(), (FOUR, LABELS), (FOUR, LABELS)))
 
 
 class Causal(Scores):
@@ -354,9 +357,40 @@ def test_a_run_reports_the_metrics_of_its_final_model(program, tmp_path, monkeyp
         return sklearn.roc_auc_score(y, output)
 
     task = quorate.Task(build, nn.BCELoss(), data, data, {"accuracy": accuracy, "auc": auc})
-    run = quorate.simulate(task, 2, program={"name": program, "steps": 4, "batch": 8}, diagnosis={"trials": 0.0})
+    task = replace(task, metrics={**task.metrics, "samples": lambda output, y: len(y)})
+    tables = {"diagnosis": {"trials": 0.0}, "record": {"evaluate": 2}}
+    run = quorate.simulate(task, 2, program={"name": program, "steps": 4, "batch": 8}, **tables)
+    assert [line["samples"] for line in run.metrics if "samples" in line][-2:] == [600, 600]
     with torch.no_grad():
         output = run.model(x)
     last = run.metrics[-1]
     assert run.accuracy == pytest.approx(sklearn.accuracy_score(y, output > 0.5))
     assert (last["auc"], last["test_loss"]) == pytest.approx((auc(output, y), sklearn.log_loss(y, output)), rel=1e-5)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("target", ["number", "kind"])
+def test_a_table_reports_the_metrics_of_its_final_model(target, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    x = randn(200, 2)
+    y = 50 + 10 * (x[:, 0] + randn(200, seed=1))
+    cells = y.tolist() if target == "number" else ["abc"[(each > 45) + (each > 55)] for each in y.tolist()]
+    rows = [f"{a:.2f},{b:.2f},{cell}" for (a, b), cell in zip(x.tolist(), cells, strict=True)]
+    (tmp_path / "rows.csv").write_text("\n".join([f"a,b,{target}", *rows]))
+    recipe = {
+        "task": {"name": "table", "file": "rows.csv", "target": target},
+        "program": {"name": "synchronous_sgd", "steps": 5, "batch": 16},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "diagnosis": {"trials": 0.0},
+    }
+    run = quorate.simulate(recipe, 2, data=tmp_path, out=tmp_path / "run")
+    ((output, y),) = final_model.outputs_on_test_data(final_model.load(tmp_path / "run"))
+    if target == "number":
+        expected = {"r2": sklearn.r2_score(y, output), "mean_absolute_error": sklearn.mean_absolute_error(y, output)}
+    else:
+        expected = {
+            "accuracy": sklearn.accuracy_score(y, output.argmax(1)),
+            "auc": sklearn.roc_auc_score(y, output.softmax(1), multi_class="ovr"),
+            "f1": sklearn.f1_score(y, output.argmax(1), average="macro"),
+        }
+    assert {name: run.metrics[-1][name] for name in expected} == pytest.approx(expected, rel=1e-5)

@@ -260,7 +260,10 @@ class Evidence:
         """The classes (n,) of the training samples; None if they have none."""
         if self.training is None or self.training.task.train.absent:
             return None
-        y = self.training.task.train.y
+        train = self.training.task.train
+        if not train.in_memory and next(iter(train.batches(1)))[1].dim() != 1:  # sequences may differ in length
+            return None
+        y = train.y
         return None if y.dim() != 1 or y.is_floating_point() or int(y.min()) < 0 or int(y.max()) > 1000 else y.long()
 
     @cached_property

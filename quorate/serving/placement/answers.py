@@ -17,6 +17,7 @@ from quorate.serving.placement.activation_messages import received
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.model_units import ModelUnits
 from quorate.tasks import Data, class_dimension
+from quorate.tasks.normalizer import IGNORED
 from quorate.training.activations import Activations
 from quorate.training.gradient import apply
 
@@ -30,7 +31,7 @@ class Answers:
     """Answers to n samples.
 
     Args:
-        right: (n,), the model's; of several targets a sample, the share that is right.
+        right: (n,), the labels that the model predicts, over the mean number of a sample: their mean is the accuracy.
         sure: (n,) by exit, the probability of its most likely class.
         right_at: (n,) by exit, whether that class is right.
     """
@@ -84,6 +85,7 @@ def answer(
     indices: Tensor,
     exchange: Exchange,
     sent: Collection[int],
+    ignored: float = IGNORED,
 ) -> Answers:
     """Answer to some samples.
 
@@ -91,19 +93,27 @@ def answer(
         heads: of the exits, by the unit before them.
         exchange: encodes activations.
         sent: units whose input comes from another tier.
+        ignored: the label that does not count.
     """
     right, sure, right_at = list[Tensor](), defaultdict[str, list[Tensor]](list), defaultdict[str, list[Tensor]](list)
+    counts = list[Tensor]()
     for number, output, y in activations(units, data, indices, exchange, sent):
         name = units.names[number]
         if name in heads:
             probability, found = heads[name](output).softmax(dim=1).max(dim=1)
             sure[name].append(probability)
-            right_at[name].append((found == y).double())
+            right_at[name].append(((found == y) & (y.long() != ignored)).double())
         if number == len(units.names) - 1:
             assert isinstance(output, Tensor)
-            right.append((output.argmax(dim=class_dimension(output, y)) == y).double().reshape(len(y), -1).mean(dim=1))
+            is_right = (output.argmax(dim=class_dimension(output, y)) == y).reshape(len(y), -1)
+            is_counted = (y.long() != ignored).reshape(len(y), -1)
+            right.append((is_right & is_counted).double().sum(dim=1))
+            counts.append(is_counted.double().sum(dim=1))
     joined = {name: torch.cat(each) for name, each in sure.items()}
-    return Answers(torch.cat(right), joined, {name: torch.cat(each) for name, each in right_at.items()})
+    labels = float(torch.cat(counts).mean()) or 1.0
+    return Answers(
+        torch.cat(right) / labels, joined, {name: torch.cat(each) / labels for name, each in right_at.items()}
+    )
 
 
 def loss(before: Tensor, after: Tensor) -> float:

@@ -32,6 +32,7 @@ from quorate.serving.placement.forecast import Costs
 from quorate.serving.placement.model_units import ModelUnits, Work, seconds_of, units_of
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
+from quorate.tasks.normalizer import IGNORED
 from quorate.training.activations import each_of, size_of
 from quorate.training.gradient import apply
 
@@ -194,8 +195,10 @@ class _Planner:
         key = (codec if sent else None, sent if codec else (), others)
         if key not in self._known:
             chosen = self._others if others else self._validation
+            ignored = getattr(self._final.task.metrics.get("accuracy"), "ignored", None)
+            test, exchange = self._final.task.test, self._exchanges[key[0]]
             self._known[key] = answer(
-                self._units, self._heads, self._final.task.test, chosen, self._exchanges[key[0]], key[1]
+                self._units, self._heads, test, chosen, exchange, key[1], IGNORED if ignored is None else ignored
             )
         return self._known[key]
 

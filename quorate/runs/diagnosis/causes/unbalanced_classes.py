@@ -6,6 +6,7 @@ import torch
 
 from quorate.runs.diagnosis.evidence import AT_CHANCE, Evidence, Finding
 from quorate.tasks import logits
+from quorate.training.accuracy import Accuracy
 
 PLACE = 85
 _FREQUENT, _CONSTANT = 0.7, 0.99
@@ -20,6 +21,8 @@ def unbalanced_classes(evidence: Evidence) -> Finding | None:
     share, most = float(counts.max() / counts.sum()), int(counts.argmax())
     outputs = logits(tested.outputs(parameters))
     predicted = (outputs.reshape(-1) > 0).long() if outputs.numel() == len(outputs) else outputs.argmax(dim=-1)
+    if isinstance(metric := tested.training.task.metrics.get("accuracy"), Accuracy):
+        predicted = metric.predict(tested.outputs(parameters), tested.y)[0]
     if share < _FREQUENT or float((predicted == most).double().mean()) < _CONSTANT:
         return None
     return Finding(
