@@ -12,6 +12,7 @@ import os
 import tempfile
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from itertools import chain, islice
@@ -79,6 +80,11 @@ def load_for_inputs(run: Path, data: Path | None = None, client: int | None = No
     """
     facts = run_folder.read(run)
     data = _data_folder(facts, data)
+    if facts["task"] == "language_model":
+        with suppress(DataError):
+            return _load(run, facts, data, client)
+        final = _load(run, facts, None, client)  # its texts have changed, or only an earlier version accepts them
+        return final._replace(task=replace(final.task, test=Data(final.task.train.x, final.task.train.y)))
     recipe = run_folder.recipe_of(run) if facts["task"] == "table" else None
     if recipe is None or not recipe.tables["task"].get("features"):
         return _with_shapes(_load(run, facts, data, client))

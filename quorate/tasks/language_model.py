@@ -10,24 +10,30 @@ r = 8
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
+from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
-from quorate.tasks.data.absent import AbsentData
+from quorate.tasks.data import CompactData
+from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import divided
-from quorate.tasks.data_gate.people import NOBODY, join_origins
-from quorate.tasks.language.documents import Document, read_documents
+from quorate.tasks.language.corpus import Corpus, Encoder, Spans
+from quorate.tasks.language.documents import iterate_documents
+from quorate.tasks.language.formats import Format, Selection
 from quorate.tasks.language.model import Gpt
-from quorate.tasks.language.packing import Sequences, beginnings, opened, packed
+from quorate.tasks.language.packing import AT_ONCE, pack
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
-from quorate.tasks.language.tokens import Bytes, Piece, Pretrained, Tokens
+from quorate.tasks.language.remarks import Remarks
+from quorate.tasks.language.tokens import Bytes, Pretrained, Tokens
 from quorate.tasks.models.pretrained import tokenizer
 
 _MEAN = (
@@ -39,6 +45,7 @@ _EXAMPLES = (
     ' `unit = "document"` in [task] protects whole texts'
 )
 _FEW = 10  # documents, of which each is for training and for the test
+_COMPACT = 1 << 22  # tokens, from which sequences are held in narrow types
 
 
 def language_model(
@@ -46,6 +53,8 @@ def language_model(
     file: str | Sequence[str],
     data: Path | None = None,
     column: str = "text",
+    prompt: Annotated[str, ADDED] = "",
+    format: Annotated[Format, ADDED] = "auto",
     separator: str = "",
     owner: str = "",
     test_file: str | Sequence[str] = "",
@@ -59,17 +68,24 @@ def language_model(
     dropout: float = 0.0,
     lora: Lora | None = None,
 ) -> Task:
-    """Predict the next token of texts; of chats, the answers.
+    """Predict the next token of texts; of chats, the answers; after prompts, their completions.
 
     Args:
-        file: below the data folder: text files, tables or JSON lines; several, or a pattern such as "letters/*.txt".
-        column: of a table, or the key of JSON lines, that holds the texts; the key `messages` holds a chat.
+        file: below the data folder: text files, tables, JSON, or a folder that `save_to_disk` of `datasets` wrote;
+            several, or a pattern such as "letters/*.txt".
+        column: of a table, or the key of JSON, that holds what is learnt: texts, chats, completions or tokens. Those
+            with the usual names are found without it; see `format`.
+        prompt: the column or key of the prompts, if `column` holds their completions, such as "question".
+        format: of the records, if they have the fields of several: "text"; "chat" (`messages`, `conversations`, or a
+            prompt and its completion as question and answer); "completion" (`prompt` and `completion`); "alpaca"
+            (`instruction`, `input` and `output`); or "tokens" (`input_ids`, with `labels` or masks).
         separator: between the texts of a text file, such as "\\n\\n" for paragraphs; "": each file is one text.
         owner: the column or key that names each text's owner, for `[partition] name = "natural"`; "": a table or a file
             of JSON lines is one owner's, and so is a folder of text files.
         test_file: with the texts for the test; "": some of `file` are for the test.
         test: the share of texts for the test, if they have no file; of fewer than 10, it is the end of each.
-        length: tokens of a sequence. Short texts share one, without seeing each other; longer ones are cut.
+        length: tokens of a sequence. Short texts share one, without seeing each other. A longer text goes on in the
+            next one; a longer chat or completion loses its end.
         unit: what a sample for the training is, which DP-SGD protects. "sequence": full ones, so that a long text has
             several; "document": each text by itself, of which the first `length` tokens are learnt.
         model: "gpt", a new one of the sizes below, whose tokens are bytes; or a causal model of `transformers`, by its
@@ -94,20 +110,30 @@ def language_model(
     if model == "gpt":
         if lora is not None:
             raise RecipeError("adapters are for pretrained models", 'model = "distilbert/distilgpt2", for example')
-        tokens: Tokens = Bytes()
         build: Callable[[], nn.Module] = partial(Gpt, layers, width, heads, length, dropout)
     else:
-        tokens, build = Pretrained(tokenizer(model)), partial(PretrainedModel, model, length, lora)
+        build = partial(PretrainedModel, model, length, lora)
+    tokens = load_tokens(model)
+    corpus, remarks = Corpus(tokens.size), Remarks()
+
+    def read(names: str | Sequence[str]) -> int:
+        """Add the documents of some files to the corpus, and return the number of all so far."""
+        documents = iterate_documents(data, names, Selection(format, column, prompt), owner, separator, remarks)
+        deque(Encoder(tokens, length, remarks).add_all(documents, corpus), maxlen=0)
+        return len(corpus.documents.starts)
+
     try:
-        documents, notes = read_documents(data, file, column, owner, separator)
+        require_wanted()
+        count = read(file)
     except MissingFile as error:  # of a federation's server, which needs none
         x, y, notes = torch.zeros(0, length + 1, dtype=torch.int64), torch.zeros(0, length), []
         train: Data = AbsentData(x, y, error)
         held_out = Data(x, y)
     else:
-        tests, more = read_documents(data, test_file, column, owner, separator) if test_file else (None, [])
-        train, held_out, how = _sequences(documents, tests, test, length, tokens, unit == "document")
-        notes += [*more, *how]
+        if test_file:
+            read(test_file)
+        train, held_out = _sequences(corpus, count, test, length, tokens, unit == "document", remarks)
+        notes = remarks.list_notes()
     cautions = {} if unit == "document" else {"examples": _EXAMPLES.format(length)}
     if lora is not None and lora.a == "trained":
         cautions["mean"] = _MEAN
@@ -125,6 +151,11 @@ def language_model(
     )
 
 
+def load_tokens(model: str) -> Tokens:
+    """Return how the model that the setting `model` names cuts texts."""
+    return Bytes() if model == "gpt" else Pretrained(tokenizer(model))
+
+
 def frequent(train: Data, tokens: int, x: Tensor) -> Tensor:
     """Return how much each token surprises a model that only knows how often each occurs in the training's texts.
 
@@ -135,16 +166,31 @@ def frequent(train: Data, tokens: int, x: Tensor) -> Tensor:
         tokens: number of different ones that the model knows.
         x: (n, length + 1), packed sequences.
     """
-    known, following = opened(train.x)[0][:, 1:], opened(x)[0][:, 1:]
-    counts = torch.bincount(known[train.y > 0], minlength=tokens).double()
+    counts, rows = torch.zeros(tokens, dtype=torch.float64), max(1, AT_ONCE // train.x.shape[1])
+    for known, y in zip(train.x.split(rows), train.y.split(rows), strict=True):
+        counts += torch.bincount(known[:, 1:][y > 0].long(), minlength=tokens)
     different, unseen = int((counts > 0).sum()), int((counts == 0).sum())
     counts[counts == 0] = max(1, different) / max(1, unseen)
-    return (counts.sum().log() - counts.log())[following].float()
+    following = torch.where(x < 0, -1 - x, x)[:, 1:].long()
+    return (counts.sum().log() - counts.log()).float()[following]
 
 
 def loss(output: Tensor, y: Tensor) -> Tensor:
-    """Return the mean surprise (n, length) at the tokens that are learnt."""
-    return (output * y).sum() / len(y)
+    """Return the mean surprise (n, length) over all tokens of a batch that are learnt, as `transformers` does."""
+    full_sequences = ((y > 0).sum(dim=-1) / y.shape[-1]).sum()
+    return _sum_per_position(output, y) / torch.where(full_sequences > 0, full_sequences, 1.0)
+
+
+def _sum_per_position(output: Tensor, y: Tensor) -> Tensor:
+    """Return the sum of the surprise at the learnt tokens, over the length of a sequence.
+
+    This is the loss of one example in DP-SGD: each token counts the same, whatever the other examples are.
+    """
+    return (output * ((y > 0) * (1 / y.shape[-1]))).sum()
+
+
+loss.normalizer = lambda y: float((y > 0).sum())  # type: ignore[attr-defined]
+loss.of_example = _sum_per_position  # type: ignore[attr-defined]
 
 
 def perplexity(output: Tensor, y: Tensor) -> float:
@@ -170,106 +216,56 @@ def _require_sizes(length: int, layers: int, width: int, heads: int, dropout: fl
 
 
 def _sequences(
-    documents: Sequence[Document],
-    tests: Sequence[Document] | None,
-    share: float,
-    length: int,
-    tokens: Tokens,
-    alone: bool,
-) -> tuple[Data, Data, list[str]]:
-    """Return the sequences for training and for the test, and notes.
+    corpus: Corpus, count: int, share: float, length: int, tokens: Tokens, alone: bool, remarks: Remarks
+) -> tuple[Data, Data]:
+    """Return the sequences for training and for the test.
 
     Args:
-        tests: the documents for the test; None: a share of the others.
+        count: number of the documents of `file`. Any that follow are for the test; otherwise, a `share` of these is.
         alone: whether each document for training has one sequence, and shares it with none.
     """
-    own, notes = [_Cut(each.owner, _cut(each, tokens), each.origin) for each in documents], list[str]()
-    if tests is not None:
-        others = [_Cut(each.owner, _cut(each, tokens), each.origin) for each in tests]
-    elif len(own) >= _FEW or any(len(each.pieces) > 1 for each in own):
-        places = divided(len(own), share)
-        own, others = ([own[place] for place in part] for part in places)
+    every = corpus.documents
+    if count < len(every.starts):
+        own, others = every.select(slice(count)), every.select(slice(count, None))
+    elif count >= _FEW or not corpus.is_all_learnt:
+        own, others = (every.select(each.numpy()) for each in divided(count, share))
     else:
-        notes.append(f"the test has the last {share:.0%} of each text, as there are few")
-        pairs = [_divided(each, share) for each in own]
-        own, others = [first for first, _ in pairs], [last for _, last in pairs]
-    numbers = {owner: number for number, owner in enumerate(dict.fromkeys(each.owner for each in (*own, *others)))}
-    held_out = _packed(others, numbers, length, tokens)
-    train = _packed(own, numbers, length, tokens, alone)
-    long = sum(sum(len(piece.tokens) for piece in each.pieces) > length + 1 for each in own)
-    if long and alone:
-        notes.append(f"of {long:,} texts, only the first {length} tokens are learnt")
-    learnt = int((train.y > 0).sum())
-    notes.append(f"{len(own):,} texts, of which {learnt:,} tokens are learnt in {len(train):,} sequences")
-    return train, held_out, notes
+        remarks.add(f"the test has the last {share:.0%} of each text, as there are few")
+        own, others = _divide_texts(every, share)
+    # Owners are numbered in the order in which the training's documents name them, and then the test's.
+    first = np.unique(np.concatenate([own.owners, others.owners]), return_index=True)[1]
+    numbers = torch.from_numpy(first.argsort().argsort())
+    held_out = _pack_data(corpus, others, numbers, length, tokens, alone=False)
+    train = _pack_data(corpus, own, numbers, length, tokens, alone)
+    if alone and (long := int((own.sizes > length + 1).sum())):
+        remarks.add(f"of {long:,} texts, only the first {length} tokens are learnt")
+    learnt = np.count_nonzero(train.y.numpy())
+    remarks.add(f"{len(own.starts):,} texts, of which {learnt:,} tokens are learnt in {len(train):,} sequences")
+    return train, held_out
 
 
-class _Cut(NamedTuple):
-    """A document, cut into tokens: one piece, or a chat's."""
-
-    owner: int | str
-    pieces: Sequence[Piece]
-    origin: int | None
-
-
-def _cut(document: Document, tokens: Tokens) -> Sequence[Piece]:
-    if isinstance(document.content, str):
-        return [Piece([*tokens.encode(document.content), tokens.end], True)]
-    return tokens.chat(document.content)
-
-
-def _divided(text: _Cut, share: float) -> tuple[_Cut, _Cut]:
-    """Return the beginning of a text, and its end of a share of the tokens."""
+def _divide_texts(texts: Spans, share: float) -> tuple[Spans, Spans]:
+    """Return the beginnings of texts, and their ends of a share of the tokens."""
     if not 0 < share < 1:
         raise RecipeError(f"`test` is a share of the texts between 0 and 1; got {share}", "test = 0.1")
-    tokens = text.pieces[0].tokens
-    at, learnt = len(tokens) - max(1, round(share * len(tokens))), text.pieces[0].learnt
-    return text._replace(pieces=[Piece(tokens[:at], learnt)]), text._replace(pieces=[Piece(tokens[at - 1 :], learnt)])
+    kept = np.maximum(1, texts.sizes - np.maximum(1, np.round(share * texts.sizes).astype(np.int64)))
+    return texts._replace(sizes=kept), texts._replace(starts=texts.starts + kept - 1, sizes=texts.sizes - kept + 1)
 
 
-def _packed(
-    documents: Sequence[_Cut],
-    owners: Mapping[int | str, int],
-    length: int,
-    tokens: Tokens,
-    alone: bool = False,
-) -> Data:
-    """Return the sequences of documents, with the numbers of their owners: no sequence has texts of two.
+def _pack_data(corpus: Corpus, documents: Spans, owners: Tensor, length: int, tokens: Tokens, alone: bool) -> Data:
+    """Return the sequences of documents: no sequence has texts of two owners.
 
     Args:
-        alone: whether each document has one sequence. How much a token counts depends on no other document then, as
-            differential privacy asks.
+        owners: the key of each owner, by its number in the corpus.
+        alone: whether each document has one sequence. Its targets depend on no other document then.
 
     Raises:
         DataError: if nothing is to be learnt.
     """
-    of_owner = dict[int | str, list[_Cut]]()
-    for document in documents:
-        of_owner.setdefault(document.owner, []).append(document)
-    pack = beginnings if alone else packed
-    found = {owners[owner]: pack([each.pieces for each in own], length, tokens.end) for owner, own in of_owner.items()}
-    key = torch.cat([torch.full((len(each.x),), owner) for owner, each in found.items()])
-    if not len(key):
+    x, learnt, numbers, origins = pack(corpus, documents, length, tokens.end, tokens.size, alone)
+    if not len(x):
         raise DataError("there is too little text to train and to test", "add some; of chats, answers are learnt")
-    learnt = torch.cat([each.y for each in found.values()]) > 0
-    weight = 1 / length if alone else len(key) / int(learnt.sum())
-    origins = join_origins([_find_origins(own, pack, length) for own in of_owner.values()])
-    return Data(torch.cat([each.x for each in found.values()]), learnt * weight, key).set_origins(origins)
-
-
-def _find_origins(
-    documents: Sequence[_Cut], pack: Callable[[Sequence[Sequence[Piece]], int, int], Sequences], length: int
-) -> Tensor | None:
-    """Return the origin (n, length) of each token that is learnt in packed documents; None outside a site.
-
-    Packing depends on the lengths of documents only, so it is repeated with each one's number in place of its tokens.
-    """
-    origins = [each.origin for each in documents if each.origin is not None]
-    if len(origins) < len(documents):
-        return None
-    numbered = [
-        [Piece([number] * len(piece.tokens), piece.learnt) for piece in each.pieces]
-        for number, each in enumerate(documents)
-    ]
-    x, y = pack(numbered, length, 0)
-    return torch.where(y > 0, torch.tensor(origins)[x[:, 1:].clamp(min=0)], NOBODY)
+    weight = 1 / length if alone else len(x) / int(np.count_nonzero(learnt.numpy()))
+    if x.numel() >= _COMPACT:
+        return CompactData(x, learnt, owners[numbers], weight=weight).set_origins(origins)
+    return Data(x.long(), learnt * weight, owners[numbers]).set_origins(origins)

@@ -33,3 +33,22 @@ def test_people_correct_how_a_table_is_read(tmp_path, monkeypatch, capsys):
     assert "exists already" in refusal(monkeypatch, capsys, "data", tmp_path / "patients.csv", "--write")
     site.write_text("[columns.age]\nkindd = 'number'")
     assert "did you mean `kind`?" in refusal(monkeypatch, capsys, "data", tmp_path / "patients.csv")
+
+
+def test_the_tokens_that_a_language_model_learns_are_shown(tmp_path, monkeypatch, capsys):
+    chat = [{"role": "user", "content": "[red]Hi\x1b[2J\nLEARNT"}, {"role": "assistant", "content": "Yo"}]
+    (tmp_path / "c.jsonl").write_text(f"{json.dumps({'messages': chat})}\n" * 2)
+    assert call(monkeypatch, "data", tmp_path / "c.jsonl", "--model", "gpt", "--show", 1, "--json") == 0
+    first, *lines, last = capsys.readouterr().out.splitlines()
+    assert first.endswith("c.jsonl: 2 documents, 74 tokens, 6 are learnt")
+    assert lines == [
+        "read 2 records as chats (`messages`)",
+        "",
+        "`c.jsonl`, line 1: 37 tokens",
+        r"  context    34 | user\n",
+        r"  context       | [red]Hi\x1b[2J\n",
+        r"  context       | LEARNT<end>assistant\n",
+        "   LEARNT     3 | Yo<end>",
+    ]
+    assert json.loads(last)["examples"][0]["runs"][1] == {"learnt": True, "tokens": [89, 111, 256], "text": "Yo<end>"}
+    assert "--model NAME" in refusal(monkeypatch, capsys, "data", tmp_path / "c.jsonl")

@@ -222,7 +222,7 @@ class PrivateGradient:
         objective, layout = self.gradient.objective, self.gradient.layout
         if not objective.training:
             objective.resume_training()
-        loss = Objective(objective.model, objective.loss, 0.0)
+        loss = Objective(objective.model, getattr(objective.loss, "of_example", objective.loss), 0.0)
 
         labels = y[0].numel()
         counted = compute_normalizer(own_loss, torch.zeros_like(y[:1]), objective.model)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -108,16 +108,54 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
     return Table(path, ByName(columns), lambda row: row + 1, ".")
 
 
-def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
-    """Read a Parquet file that is within the limits. Nested and binary columns hold no inputs, and come back empty."""
+def read_nested(path: Path) -> pl.DataFrame:
+    """Read a Parquet or Arrow file with its lists and objects. Dates and times become numbers.
+
+    Raises:
+        DataError: if it can't be read, or is beyond the limits.
+    """
+    is_arrow = path.suffix.lower() == ".arrow"
+    try:
+        with open_file(path) as file:
+            if is_arrow:
+                frame = _read_arrow(path, file)
+            else:
+                _require_parquet_sizes(path, file)
+                frame = pl.read_parquet(file)
+            limits.require_table(
+                path, frame.height, frame.width, sum(_count_text_bytes(each.alias("")) for each in frame)
+            )
+            return pl.DataFrame([each.to_physical() if each.dtype.is_temporal() else each for each in frame])
+    except (pl.exceptions.PolarsError, pl.exceptions.PanicException) as error:
+        kind = "Arrow" if is_arrow else "Parquet"
+        raise DataError(f"`{path}` is not a valid {kind} file: {str(error)[:200]}", DAMAGED) from error
+
+
+def _read_arrow(path: Path, file: BinaryIO) -> pl.DataFrame:
+    limits.require_memory(f"`{path}`", 2 * path.stat().st_size)
+    content = file.read()
+    try:
+        return pl.read_ipc(content) if content.startswith(b"ARROW1") else pl.read_ipc_stream(content)
+    except OSError as error:  # of polars, for a file that ends too early
+        raise pl.exceptions.ComputeError(str(error)) from error
+
+
+def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataType]:
+    """Refuse a Parquet file that declares sizes beyond the limits; return its schema, and rewind it."""
     size, declared = file.seek(0, os.SEEK_END), read_sizes(path, file)
     limits.require_expansion(path, declared.decompressed, size)
     schema = pl.read_parquet_schema(file)
     limits.require_table(path, declared.rows, len(schema))
+    file.seek(0)
+    return schema
+
+
+def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
+    """Read a Parquet file that is within the limits. Nested and binary columns hold no inputs, and come back empty."""
+    schema = _require_parquet_sizes(path, file)
     plain = [place for place, dtype in enumerate(schema.values()) if not dtype.is_nested() and dtype != pl.Binary]
     if not plain:
         raise DataError(f"`{path}` has no column of numbers, dates or texts", "save the table with such columns")
-    file.seek(0)
     frame = pl.read_parquet(file) if len(plain) == len(schema) else pl.read_parquet(file, columns=plain)
     found = {each.name: each.alias("") for each in frame}  # polars would take a name like `^a$` for a pattern
     limits.require_table(path, len(frame), len(schema), sum(map(_count_text_bytes, found.values())))

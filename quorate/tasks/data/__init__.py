@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any, ClassVar, Self
 
@@ -19,6 +19,7 @@ from quorate.core.prng import Rand
 SKIP = "skip"
 """The setting of every task that leaves out damaged samples; see `quorate.tasks.data.damaged`."""
 _HASHED = 1 << 28  # bytes
+_WIDENED = 1 << 19  # tokens at a time
 _readable: ContextVar[bool] = ContextVar("readable", default=False)
 
 
@@ -140,6 +141,36 @@ class Data:
     def find_padding(self) -> float | None:
         """Return the value with which the targets of short samples are filled up in a batch; None if there is none."""
         return None
+
+
+@dataclass(frozen=True)
+class CompactData(Data):
+    """A large corpus in 3 or 5 bytes for each token instead of 12: x is int16 or int32, and y is bool.
+
+    Batches and the digest are those of `Data(x.long(), y * weight)`. Models and the loss take both forms.
+
+    Args:
+        weight: the value of y in a batch where a token is learnt.
+    """
+
+    weight: float = 1.0
+
+    def to(self, device: torch.device | str) -> Data:
+        return replace(self, x=self.x.to(device), y=self.y.to(device), key=None).set_origins(self.origins)
+
+    def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Tensor, Tensor]:
+        return self.x[indices].long(), self.y[indices] * self.weight
+
+    def batches(self, size: int) -> Iterator[tuple[Tensor, Tensor]]:
+        return ((x.long(), y * self.weight) for x, y in super().batches(size))
+
+    def digest(self) -> str | None:
+        hashed, rows = blake2b(digest_size=16), max(1, _WIDENED // self.x.shape[1])
+        for x in self.x[:: digest_stride(self.x.numel() * torch.int64.itemsize)].split(rows):
+            hashed.update(x.cpu().long().contiguous().numpy().data)
+        for y in self.y.split(rows):
+            hashed.update((y.cpu() * self.weight).numpy().data)
+        return hashed.hexdigest()
 
 
 def digest_stride(size: int) -> int:

@@ -21,7 +21,7 @@ from torch.utils.data import default_collate
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.tasks import Task
-from quorate.tasks.data import SKIP, Data, must_be_readable
+from quorate.tasks.data import SKIP, CompactData, Data, must_be_readable
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Reader, Samples, subset
@@ -74,7 +74,7 @@ def settled(task: Task, skip: Skip) -> Task:
         if must_be_readable():
             _require_readable(task)
         return task
-    if not all(type(each) in (Data, Samples) for each in (task.train, task.test)):
+    if not all(type(each) in (Data, Samples, CompactData) for each in (task.train, task.test)):
         raise RecipeError(f"`{SKIP}` is for data with a sample in each row, unlike this task's", f"leave out `{SKIP}`")
     without, skipped = {}, dict[str, list[int]]()
     for name in ("train", "test"):

@@ -38,7 +38,7 @@ from torch.utils.data import (
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import restore, states
 from quorate.core.prng import Rand
-from quorate.tasks.data import Data, to_device
+from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
 from quorate.tasks.data.rows import (
     UnequalShapes,
@@ -405,6 +405,8 @@ def subset(data: Data, kept: Tensor) -> Data:
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
         found: Data = Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
+    elif isinstance(data, CompactData):
+        found = CompactData(data.x[kept], data.y[kept], key, weights, data.weight)
     else:
         found = Data(data.x[kept], data.y[kept], key, weights)
         object.__setattr__(found, "columns", data.columns)

@@ -7,7 +7,7 @@ from typing import Any
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Task
-from quorate.tasks.data import Data
+from quorate.tasks.data import CompactData, Data
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.samples import Samples, subset
 
@@ -21,7 +21,7 @@ def on_training_data(task: Any, share: float) -> Task:
     Raises:
         RecipeError: if the data can't be divided into samples.
     """
-    if not isinstance(task, Task) or type(task.train) not in (Data, Samples):
+    if not isinstance(task, Task) or type(task.train) not in (Data, Samples, CompactData):
         raise RecipeError(
             "`validation` is for data with a sample in each row, unlike this task's", "leave out `validation`"
         )

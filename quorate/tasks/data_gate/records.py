@@ -1,8 +1,8 @@
-"""Reads the records of JSON without their forbidden fields: the keys of its objects are its columns."""
+"""Reads the records of JSON, Parquet and Arrow without their forbidden fields: their keys are their columns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,49 +10,40 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.tasks.data_gate.gate import DataGate, refuse_column
-from quorate.tasks.data_gate.rules import fold_names
+from quorate.tasks.data_gate.rules import DataRefused, fold_names
 from quorate.tasks.readers import DAMAGED
 
-_MESSAGE_FIELDS = ("role", "content")
+_CHAT, _MESSAGE_FIELDS = "messages", ("role", "content")
 
 
 def read_guarded_records(
-    gate: DataGate,
-    path: Path,
-    read: Callable[[Path], Iterable[tuple[int, Any]]],
-    text: str,
-    owner: str,
-    chat: str,
-) -> list[tuple[int, dict[str, Any], int | None]]:
-    """Return the line, the allowed fields and the origin of each record.
+    gate: DataGate, path: Path, read: Callable[[Path], Iterable[tuple[str, Any]]], is_table: bool = False
+) -> Iterator[tuple[str, dict[str, Any], int | None]]:
+    """Yield the place, the allowed fields and the origin of each record.
 
     Args:
-        read: Yields the line and the value of each record of a file.
-        text: The field that holds a text.
-        owner: The field that names a record's owner; "": none.
-        chat: The field that is read if a record has no text.
+        read: Yields the place and the value of each record of a file.
+        is_table: Whether the caller gives the fields the names to which the site maps them.
 
     Raises:
-        DataRefused: If the file is forbidden, or a field that would be read.
+        DataRefused: If the file is forbidden.
         DataError: If a record is no object.
     """
     with gate.reading(path, by_columns=True):
         records = list(read(path))
     rules = gate.find_column_rules(path)
-    for line, record in records:
+    for place, record in records:
         if not isinstance(record, Mapping):  # its values have no names, so none is quoted
-            raise DataError(f"`{path}`: line {line} holds no object", DAMAGED)
+            raise DataError(f"`{path}`: {place} holds no object", DAMAGED)
     keys = list(dict.fromkeys(key for _, record in records for key in record))
-    forbidden = {key: rule for key in (*keys, text, owner, chat) if (rule := rules.find_forbidding_rule([key]))}
-    if chat not in forbidden and fold_names(_MESSAGE_FIELDS) & fold_names(gate.rules.never):
-        forbidden[chat] = "never"
-    has_chats = chat in keys and chat not in forbidden
-    for name in ([] if has_chats else [text]) + ([owner] if owner else []):
-        if name in forbidden:
-            raise refuse_column(forbidden[name], name)
-    given = [key for key in keys if key not in forbidden]
-    seen = [name for key in keys for name in rules.list_names([key])]
-    gate.record_columns(given, [key for key in keys if key in forbidden], seen)
+    forbidden = {key for key in keys if rules.find_forbidding_rule([key])}
+    if fold_names(_MESSAGE_FIELDS) & fold_names(gate.rules.never):
+        forbidden.add(_CHAT)
+    names = {key: rules.list_names([key]) for key in keys}
+    given, withheld = (
+        [names[key][-1 if is_table else 0] for key in keys if (key in forbidden) == each] for each in (False, True)
+    )
+    gate.record_columns(given, withheld, [name for each in names.values() for name in each])
     people = [key for key in keys if rules.is_person([key])]
     if len(people) == 1:
         cells = (record.get(people[0]) for _, record in records)
@@ -61,7 +52,43 @@ def read_guarded_records(
     else:
         origins = gate.number_rows(path, torch.arange(len(records)))
     numbers = [None] * len(records) if origins is None else origins[:, 0].tolist()
-    return [
-        (line, {key: value for key, value in record.items() if key not in forbidden}, origin)
-        for (line, record), origin in zip(records, numbers, strict=True)
-    ]
+    records.reverse()
+    for origin in numbers:
+        place, record = records.pop()  # frees each record once it is used
+        yield place, {key: value for key, value in record.items() if key not in forbidden}, origin
+
+
+def require_allowed_names(gate: DataGate, path: Path, names: Iterable[str]) -> None:
+    """Refuse fields of a file that a recipe asks for, if a rule forbids them, whether the file has them or not.
+
+    Raises:
+        DataRefused: Naming the rule.
+    """
+    rules = gate.find_column_rules(path)
+    headings = {name: each.source for name, each in rules.described if each.source}
+    for name in names:
+        if rule := rules.find_forbidding_rule([headings.get(name, name)]):
+            raise refuse_column(rule, name)
+
+
+def require_allowed_keys(gate: DataGate, name: str, value: Any, parse: Callable[[Any], Any]) -> None:
+    """Refuse a field that holds, at any depth, a key that `never` names, as the arguments of a tool may.
+
+    Args:
+        name: Of the field.
+        parse: Returns the list or object that a text holds, and other values as they are.
+
+    Raises:
+        DataRefused: Naming the field. Only the hint names the key.
+    """
+    never = fold_names(gate.rules.never)
+    waiting = [value] if never else []
+    while waiting:
+        value = parse(waiting.pop())
+        if isinstance(value, Mapping):
+            is_tool = "arguments" in value or "parameters" in value  # whose name is nobody's
+            if found := never & fold_names(str(key) for key in value if not (is_tool and key == "name")):
+                raise DataRefused(f"`never` does not allow the column `{name}`", f"it holds the key `{min(found)}`")
+            waiting += value.values()
+        elif isinstance(value, list | tuple):
+            waiting += value

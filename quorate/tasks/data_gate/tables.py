@@ -47,9 +47,18 @@ _CODE_PAGES = (
 
 
 def read_guarded(
-    gate: DataGate, path: Path, encoding: str, sheet: str, header: Sequence[str], is_code: Callable[[str], bool]
+    gate: DataGate,
+    path: Path,
+    encoding: str,
+    sheet: str,
+    header: Sequence[str],
+    is_code: Callable[[str], bool],
+    as_written: bool = False,
 ) -> Table:
     """Read the columns of a table that a gate allows, with the origins of its rows; see `columns.files.read`.
+
+    Args:
+        as_written: Whether all rows and cells stay as they are; see `columns.files.read_cells`.
 
     Raises:
         DataRefused: If the file is forbidden, has no allowed column, or its columns can't be told for certain.
@@ -65,7 +74,7 @@ def read_guarded(
         if table is None:
             locate = partial(_locate_in_sheet, rules, path) if rule else find_header
             table = _select(gate, rules, read_cells(path, encoding, sheet, header, is_code, locate))
-        table = keep_table_rows(table, is_code)
+        table = table if as_written else keep_table_rows(table, is_code)
 
     def place(row: int) -> int:
         with gate.reading(path, by_columns=True):  # the number of a line is found by reading the file again

@@ -1,160 +1,267 @@
-"""Documents and chats for a language model, from text files, tables and JSON."""
+"""Documents for a language model, from text files, tables, JSON and the folders of `datasets`."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import polars as pl
 from torch import Tensor
 
-from quorate.core import limits
 from quorate.core.errors import DataError, suggestion
+from quorate.tasks.columns import normal
+from quorate.tasks.columns.files import is_delimited
 from quorate.tasks.columns.site_files import TABLE_SUFFIXES
-from quorate.tasks.columns.tables import files_of, read_rows
+from quorate.tasks.columns.tables import files_of, find_mapping, read_rows
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.data_gate.records import read_guarded_records
+from quorate.tasks.data_gate.records import require_allowed_keys, require_allowed_names
+from quorate.tasks.language.formats import KNOWN_FIELDS, TEXT, Chat, Content, Layout, Selection, read_content
+from quorate.tasks.language.messages import MESSAGES as MESSAGES
+from quorate.tasks.language.messages import Message as Message
+from quorate.tasks.language.messages import UnsupportedChat, parse_nested
+from quorate.tasks.language.messages import messages_of as messages_of
+from quorate.tasks.language.records import JSON, NESTED, Record, read_records, suffix_of
+from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.readers import require_folder
-from quorate.tasks.readers.lines import bad_line, read_lines
-from quorate.tasks.readers.texts import read_text
+from quorate.tasks.readers.texts import decode_in_pieces, read_utf8
 
-MESSAGES = "messages"
-"""The key of JSON that holds a chat: a list of `{"role": "user", "content": "..."}`."""
-_JSON = (".json", ".jsonl", ".ndjson")
-_LONGEST = limits.LINE_BYTES  # characters of a line of JSON
-
-
-class Message(NamedTuple):
-    """A message of a chat.
-
-    Args:
-        role: "system", "user" or "assistant", whose messages are answers.
-        content: its text.
-    """
-
-    role: str
-    content: str
+_LONG = 1 << 20  # bytes of a text that stays UTF-8
+_EMPTY = "left out {} empty documents"
+_SHARD = re.compile(r"data-\d+-of-(\d+)\.arrow")
 
 
 class Document(NamedTuple):
-    """A text, or a chat.
+    """A text, a chat, a prompt with its completion, or tokens.
 
     Args:
         owner: whom it belongs to: a number, or what stands in a column.
         origin: the number of its person, row or file, at a site; see `quorate.tasks.data_gate.people`.
+        where: its file and its place in it, for notes and errors.
     """
 
-    content: str | Sequence[Message]
+    content: Content | Sequence[Message]
     owner: int | str
     origin: int | None = None
+    where: str = ""
 
 
 def read_documents(
     data: Path | None, names: str | Sequence[str], column: str, owner: str, separator: str = ""
 ) -> tuple[list[Document], list[str]]:
-    """Return the documents of files that are not empty, and notes.
+    """Return all documents of files, and notes; see `iterate_documents`. A chat without tools is its messages."""
+    remarks, found = Remarks(), list[Document]()
+    for document in iterate_documents(data, names, Selection(column=column), owner, separator, remarks):
+        if isinstance(content := document.content, bytes):
+            document = document._replace(content=content.decode())
+        elif isinstance(content, Chat) and not content.tools and not content.options:
+            document = document._replace(content=content.messages)
+        found.append(document)
+    return found, remarks.list_notes()
+
+
+def iterate_documents(
+    data: Path | None, names: str | Sequence[str], selection: Selection, owner: str, separator: str, remarks: Remarks
+) -> Iterator[Document]:
+    """Yield the documents of files that are not empty, one at a time.
 
     Args:
-        names: of the files below the data folder, or patterns.
-        column: of a table, or the key of JSON, that holds the text; `MESSAGES` holds a chat.
+        names: of the files below the data folder, or patterns, or folders that `save_to_disk` of `datasets` wrote.
+        selection: the fields of records that are read.
         owner: the column or key that names each document's owner; "": a table or a file of JSON is one owner's, and so
             is a folder of text files.
         separator: between the documents of a text file; "": each file is one.
+        remarks: counts the formats that are found, and what is left out.
 
     Raises:
         DataError: if a file can't be read, or there is no document.
     """
-    found, notes, gate = list[Document](), list[str](), get_gate()
-    for number, path in enumerate(files_of(data, names)):
-        suffix = Path(path.name.removesuffix(".gz")).suffix.lower()
-        if suffix in _JSON:
-            found += _of_records(path, column, owner, number)
-        elif suffix in TABLE_SUFFIXES:
-            rows, more = _of_table(require_folder(data), path, column, owner, number)
-            found, notes = found + rows, notes + more
+    folder, is_empty = require_folder(data), True
+    expanded = [each for name in ([names] if isinstance(names, str) else names) for each in _expand(folder, name)]
+    for number, path in enumerate(files_of(folder, expanded)):
+        name = str(path.relative_to(folder) if path.is_relative_to(folder) else path)
+        if suffix_of(path) in (*JSON, *NESTED, *TABLE_SUFFIXES):
+            whose = str(path.parent) if _SHARD.fullmatch(path.name) else number
+            documents = _RecordFile(folder, name, selection, owner, whose, remarks).read()
+        elif selection.format in ("auto", "text") and not selection.prompt:
+            documents = _read_text_file(path, name, separator, remarks)
         else:
-            text = read_text(path)
-            # A recipe chooses the separator, so all parts of a file count as one person's.
-            (origin,) = _list_origins(None if gate is None else gate.number_files([path]), 1)
-            found += [
-                Document(each, str(path.parent), origin) for each in (text.split(separator) if separator else [text])
-            ]
-    full = [each for each in found if (each.content.strip() if isinstance(each.content, str) else each.content)]
-    if not full:
-        raise DataError(f"`{names}` holds no text", "name other files as `file`")
-    return full, notes + ([f"left out {len(found) - len(full):,} empty documents"] if len(full) < len(found) else [])
+            raise DataError(
+                f"`{name}` is read as plain text, which has no fields for `format` or `prompt` to select",
+                "give it the suffix of its format, such as .jsonl, .csv or .parquet",
+            )
+        for document in documents:
+            is_empty = False
+            yield document
+    if is_empty:
+        raise DataError(f"`{names}` holds no text", "; ".join([*remarks.list_notes(), "name other files as `file`"]))
+
+
+def _expand(folder: Path, name: str) -> list[str]:
+    """Return the name of a file as it is, and that of a folder that `save_to_disk` wrote as those of its files."""
+    gate, saved = get_gate(), folder / name
+    paths = [each for pattern in ("data-*.arrow", "*/data-*.arrow") for each in sorted(saved.glob(pattern))]
+    paths = [each for each in paths if _SHARD.fullmatch(each.name)]
+    if not paths or (gate is not None and not all(map(gate.allows_file, paths))):
+        return [name]
+    if not (own := [each.name for each in paths if each.parent == saved]):
+        splits = " or ".join(f'"{name}/{each}"' for each in sorted({each.parent.name for each in paths}))
+        raise DataError(f"`{name}` holds a data set in splits", f"name one as `file`, and one as `test_file`: {splits}")
+    if {int(_SHARD.sub(r"\1", each)) for each in own} != {len(own)}:
+        raise DataError(
+            f"`{name}` lacks files of its data set, or has those of two", "save it again to an empty folder"
+        )
+    return [f"{name}/{each}" for each in own]
+
+
+def _read_text_file(path: Path, name: str, separator: str, remarks: Remarks) -> Iterator[Document]:
+    gate, text, between = get_gate(), read_utf8(path), separator.encode(errors="replace")
+    # A recipe chooses the separator, so all parts of a file count as one person's.
+    (origin,) = _list_origins(None if gate is None else gate.number_files([path]), 1)
+    owner, start, number = str(path.parent), 0, 0
+    while start <= len(text):
+        end = text.find(between, start) if between else -1
+        part = text[start : len(text) if end < 0 else end]
+        start, number = start + len(part) + max(1, len(between)), number + 1
+        content = part if len(part) > _LONG else part.decode()
+        if any(each.strip() for each in ([content] if isinstance(content, str) else decode_in_pieces(part))):
+            yield Document(content, owner, origin, f"`{name}`, text {number}" if between else f"`{name}`")
+        else:
+            remarks.add(_EMPTY)
 
 
 def _list_origins(origins: Tensor | None, count: int) -> Sequence[int | None]:
     return [None] * count if origins is None else origins[:, 0].tolist()
 
 
-def _of_table(data: Path, path: Path, column: str, owner: str, number: int) -> tuple[list[Document], list[str]]:
-    name = str(path.relative_to(data) if path.is_relative_to(data) else path)
-    rows = read_rows(data, name, texts=[column, *([owner] if owner else [])], literal=True)
-    texts = rows.columns[column].values.cast(pl.String).fill_null("")
-    owners = rows.columns[owner].values.cast(pl.String).fill_null("") if owner else [number] * len(texts)
-    origins = _list_origins(rows.origins, len(texts))
-    return [Document(*each) for each in zip(texts, owners, origins, strict=True)], rows.notes
-
-
-def _of_records(path: Path, column: str, owner: str, number: int) -> Iterator[Document]:
-    """Yield the documents of JSON: an object in each line, or a list of objects."""
-    gate = get_gate()
-    if gate is None:
-        records: Iterable[tuple[int, Any, int | None]] = ((line, record, None) for line, record in _records(path))
-    else:
-        records = read_guarded_records(gate, path, _records, column, owner, MESSAGES)
-    for line, record, origin in records:
-        if not isinstance(record, Mapping):
-            raise bad_line(path, line, f"holds no object, but {json.dumps(record)[:40]}")
-        whose = number if not owner else str(record.get(owner, ""))
-        if isinstance(text := record.get(column), str):
-            yield Document(text, whose, origin)
-        elif MESSAGES in record:
-            yield Document(messages_of(record[MESSAGES], f"`{path}`: line {line}"), whose, origin)
-        else:
-            hint = suggestion(column, [str(each) for each in record])
-            raise DataError(f"`{path}`: line {line} has neither a text `{column}` nor `{MESSAGES}`", hint)
-
-
-def _records(path: Path) -> Iterable[tuple[int, Any]]:
-    lines = ((number, text) for number, text in read_lines(path, _LONGEST) if text.strip())
-    first = next(lines, None)
-    if first is None:
-        return
-    try:
-        if first[1].lstrip().startswith("["):
-            yield from enumerate(json.loads("\n".join([first[1], *(text for _, text in lines)])), start=1)
-            return
-        for number, text in (first, *lines):
-            first = number, text
-            yield number, json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise bad_line(path, first[0], f"is not valid JSON: {str(error)[:100]}") from error
-
-
-def messages_of(given: Any, where: str) -> list[Message]:
-    """Return the messages of a chat, as JSON holds them.
+class _RecordFile:
+    """A table or a file of JSON.
 
     Args:
-        where: for errors.
-
-    Raises:
-        DataError: if they have another form.
+        name: its path below the data folder.
+        whose: the owner of its documents, unless the field `owner` names one.
     """
-    example = '[{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]'
-    if not isinstance(given, list) or not given:
-        raise DataError(f"{where}: `{MESSAGES}` is no list of messages", example)
-    found = list[Message]()
-    for each in given:
-        role, content = (each.get("role"), each.get("content")) if isinstance(each, Mapping) else (None, None)
-        if isinstance(content, list):  # of parts, as programs for several kinds of content write it
-            parts = [str(part["text"]) for part in content if isinstance(part, Mapping) and "text" in part]
-            content = "".join(parts) if len(parts) == len(content) else None
-        if not isinstance(role, str) or not isinstance(content, str):
-            raise DataError(f"{where}: a message needs `role` and `content`, both texts", example)
-        found.append(Message(role, content))
-    return found
+
+    def __init__(
+        self, folder: Path, name: str, selection: Selection, owner: str, whose: int | str, remarks: Remarks
+    ) -> None:
+        self._folder, self._name, self._path = folder, name, folder / name
+        self._selection, self._owner, self._whose, self._remarks = selection, owner, whose, remarks
+        self._gate = get_gate()
+
+    def read(self) -> Iterator[Document]:
+        """Yield its documents."""
+        notes, selection = list[str](), self._selection
+        if self._gate is not None:
+            named = [self._owner, selection.prompt, "" if selection.column == TEXT else selection.column]
+            require_allowed_names(self._gate, self._path, filter(None, named))
+        records = read_records(self._path, notes)
+        if suffix_of(self._path) in TABLE_SUFFIXES:
+            records = self._rename_columns(records)
+            first = list[Record]()  # up to the first row that shows what the column holds
+            for record in records:
+                first.append(record)
+                if selection.column == TEXT or record.fields.get(selection.column, "") is not None:
+                    break
+            if not first or self._holds_only_texts(first[-1].fields):
+                del records  # frees the table, which is read again
+                yield from self._read_text_column()
+                return
+            records = chain(first, records)
+        for record in records:
+            yield from self._read_record(record)
+        self._remarks.notes += notes
+
+    def _rename_columns(self, records: Iterator[Record]) -> Iterator[Record]:
+        """Yield rows with the names that `site.toml` gives their columns; capitals and punctuation don't count."""
+        selection, names = self._selection, dict[str, str]()
+        spelt = {
+            normal(each): each for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner) if each
+        }
+        settings = find_mapping(self._folder, self._path).settings
+        common = {normal(each.source or name): name for name, each in settings.items()}
+        ignored = {name for name, each in settings.items() if each.kind == "ignore"}
+        for record in records:
+            if not names:
+                mapped = {each: common.get(normal(each), each) for each in record.fields}
+                for heading, name in mapped.items():
+                    known = spelt.get(normal(name), name)
+                    if name not in ignored:
+                        names[heading] = name if known in mapped.values() else known
+            yield record._replace(fields={name: record.fields[each] for each, name in names.items()})
+
+    def _holds_only_texts(self, first: Mapping[str, Any]) -> bool:
+        """Return whether a table is one of plain texts, judging by its first row."""
+        layouts, column = self._selection.list_layouts(first), self._selection.column
+        return layouts == [Layout("text", (column,))] and not isinstance(first[column], list | dict)
+
+    def _read_text_column(self) -> Iterator[Document]:
+        """Yield the texts of a table, which is read as the other tasks read it: "n/a" is missing, for example."""
+        column, owner = self._selection.column, self._owner
+        rows = read_rows(self._folder, self._name, texts=[column, *([owner] if owner else [])], literal=True)
+        self._remarks.notes += rows.notes
+        texts = rows.columns[column].values.cast(pl.String).fill_null("")
+        owners = rows.columns[owner].values.cast(pl.String).fill_null("") if owner else [self._whose] * len(texts)
+        found = f"read {{}} records as {Layout('text', (column,))}"
+        for number, (text, *others) in enumerate(
+            zip(texts, owners, _list_origins(rows.origins, len(texts)), strict=True)
+        ):
+            self._remarks.add(found if text.strip() else _EMPTY)
+            if text.strip():
+                yield Document(text, others[0], others[1], f"`{self._name}`, text {number + 1}")
+
+    def _read_record(self, record: Record) -> Iterator[Document]:
+        where, fields = f"`{self._name}`, {record.place}", record.fields
+        if (layout := self._selection.choose_layout(fields, where)) is None:
+            raise self._explain_missing_fields(fields, where)
+        if self._owner and self._owner not in fields and suffix_of(self._path) not in JSON:
+            raise DataError(f"`{self._name}` has no column `{self._owner}`", suggestion(self._owner, fields))
+        try:
+            contents = read_content(layout, fields, where)
+        except UnsupportedChat as error:
+            self._remarks.add(f"left out {{}} chats: {error.problem.removeprefix(f'{where}: ')}", where)
+            return
+        if self._gate is not None and contents:
+            if isinstance(chat := contents[0], Chat):
+                used = [[fields[name] for name in layout.fields], chat.tools, chat.options]
+                require_allowed_keys(self._gate, layout.fields[-1], used, parse_nested)
+            elif layout.format == "completion" and self._loses_blanks:
+                self._remarks.add("of {} completions, a leading blank is kept only if the cell has quotation marks")
+        self._remarks.add(f"read {{}} records as {layout}" if contents else _EMPTY)
+        owner = fields.get(self._owner)
+        whose = self._whose if not self._owner else "" if owner is None else str(owner)
+        yield from (Document(each, whose, record.origin, where) for each in contents)
+
+    @cached_property
+    def _loses_blanks(self) -> bool:
+        """Whether the gate's own reader of CSV has read the file, which skips the blanks after a separator."""
+        assert self._gate is not None
+        if suffix_of(self._path) in (*JSON, *NESTED) or not is_delimited(self._path):
+            return False
+        return bool(self._gate.rules.person or self._gate.find_column_rules(self._path).limiting_rule)
+
+    def _explain_missing_fields(self, fields: Mapping[str, Any], where: str) -> DataError:
+        """Return the error for a record in no format, unless a site's rules are the cause."""
+        selection = self._selection
+        wanted = {
+            "chat": [MESSAGES],
+            "completion": ["prompt", "completion"],
+            "alpaca": ["instruction", "output"],
+            "tokens": ["input_ids"],
+        }.get(selection.format, [TEXT])
+        if selection.prompt or selection.column != TEXT:
+            wanted = [*([selection.prompt] if selection.prompt else wanted[:-1]), selection.column]
+        missing = next((each for each in wanted if each not in fields), wanted[-1])
+        problem, hint = f"{where} has no `{missing}`", suggestion(missing, fields)
+        if self._gate is not None:
+            require_allowed_names(self._gate, self._path, [missing])
+            hint += f"; the rules withhold: {', '.join(self._gate.withheld)}" if self._gate.withheld else ""
+        if selection != Selection():
+            return DataError(problem, hint)
+        return DataError(
+            f"{problem}, `{MESSAGES}`, `prompt` with `completion`, `instruction` with `output`, or `input_ids`",
+            f'name the field to learn in [task], and its prompt if any: column = "answer", prompt = "question"; {hint}',
+        )

@@ -9,14 +9,22 @@ Source: Ding et al., "Fewer truncations improve language modeling", ICML 2024, s
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from quorate.tasks.language.tokens import Piece
+from quorate.tasks.data_gate.people import NOBODY
+from quorate.tasks.language.corpus import Corpus, Spans
+from quorate.tasks.language.documents import Document
+from quorate.tasks.language.tokens import Piece, join_pieces
+
+AT_ONCE = 1 << 19
+"""Tokens that are held as int64 at a time, where all of a corpus are processed."""
 
 
 class Sequences(NamedTuple):
@@ -37,65 +45,126 @@ class Sequences(NamedTuple):
         return int((self.y > 0).sum())
 
 
-def packed(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
-    """Pack documents into sequences.
+class Packed(NamedTuple):
+    """Sequences in which something is learnt, in little memory.
+
+    Args:
+        x: (n, length + 1), the tokens, as int16 or int32.
+        learnt: (n, length), bool, whether the prediction of the next token is learnt.
+        owners: (n,), the number of each sequence's owner.
+        origins: (n, k), of the documents of which something is learnt in each sequence; None outside a site.
+    """
+
+    x: Tensor
+    learnt: Tensor
+    owners: Tensor
+    origins: Tensor | None
+
+
+def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alone: bool = False) -> Packed:
+    """Pack documents of a corpus into sequences, none of which has those of two owners.
 
     Args:
         documents: of at least one token each.
         end: the token that fills up sequences.
+        size: number of different tokens.
+        alone: whether each document has one sequence, which holds its beginning.
+    """
+    _, first, owners = np.unique(documents.owners, return_index=True, return_inverse=True)
+    # The last token of a part is the first one of the next, so that each is predicted once.
+    counts = np.ones_like(documents.sizes) if alone else np.maximum(1, -((1 - documents.sizes) // length))
+    parts, skipped = documents.select(np.arange(len(counts)).repeat(counts)), _count_up(counts) * length
+    parts = parts._replace(starts=parts.starts + skipped, sizes=np.minimum(parts.sizes - skipped, length + 1))
+    ranks = first[owners].repeat(counts)
+    parts = parts.select(np.argsort(ranks, kind="stable") if alone else np.lexsort((-parts.sizes, ranks)))
+    if alone:
+        rows, columns = np.arange(len(counts)), np.zeros_like(counts)
+    else:
+        rows, columns = _find_best_fit(parts, length + 1)
+    return _fill(corpus, parts, rows, columns, length, np.array(-1 - end, np.int16 if size <= 1 << 15 else np.int32))
+
+
+def _count_up(counts: np.ndarray) -> np.ndarray:
+    """Return the numbers from 0 to below each count, one after the other."""
+    return np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+
+
+def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sequence and the first column of each part; they are sorted by owner, and the longest first."""
+    rows, columns, count, last = array("q"), array("q"), 0, None
+    spaces, by_space = list[int](), dict[int, list[int]]()
+    for size, owner in zip(map(int, parts.sizes), map(int, parts.owners), strict=True):
+        if owner != last:
+            spaces, by_space, last = [], {}, owner
+        place = bisect_left(spaces, size)
+        if place == len(spaces):
+            space, row, count = width, count, count + 1
+        else:
+            space = spaces[place]
+            row = by_space[space].pop()
+            if not by_space[space]:
+                del spaces[place]
+        rows.append(row)
+        columns.append(width - space)
+        if left := space - size:
+            if not by_space.setdefault(left, []):
+                insort(spaces, left)
+            by_space[left].append(row)
+    return np.array(rows, dtype=np.int64), np.array(columns, dtype=np.int64)
+
+
+def _fill(
+    corpus: Corpus, parts: Spans, rows: np.ndarray, columns: np.ndarray, length: int, padding: np.ndarray
+) -> Packed:
+    """Return the sequences that hold parts of documents at given places."""
+    count = int(rows.max(initial=-1)) + 1
+    x, learnt = np.full((count, length + 1), padding), np.zeros((count, length), dtype=bool)
+    is_learnt = np.zeros(len(rows), dtype=bool)
+    for some in _slice_evenly(len(rows), length + 1):
+        sizes = parts.sizes[some]
+        inside, part = _count_up(sizes), np.arange(some.start, some.start + len(sizes)).repeat(sizes)
+        tokens, flags = corpus.take(parts.starts[part] + inside)
+        row, column, flags = rows[part], columns[part] + inside, flags & (inside > 0)
+        x[row, column] = np.where(inside > 0, tokens, -1 - tokens)
+        learnt[row[flags], column[flags] - 1] = True
+        is_learnt[part[flags]] = True
+    owners, used = np.zeros(count, dtype=np.int64), learnt.any(axis=1)
+    owners[rows] = parts.owners
+    found = [x, learnt, owners]
+    if (parts.origins != NOBODY).all():
+        order = np.flatnonzero(is_learnt)[np.argsort(rows[is_learnt], kind="stable")]
+        places = _count_up(np.bincount(rows[order]))
+        found.append(np.full((count, places.max(initial=0) + 1), NOBODY, dtype=np.int64))
+        found[-1][rows[order], places] = parts.origins[order]
+    kept = [torch.from_numpy(each if used.all() else each[used]) for each in found]
+    return Packed(kept[0], kept[1], kept[2], kept[3] if len(kept) > 3 else None)
+
+
+def _slice_evenly(count: int, width: int) -> Iterator[slice]:
+    step = max(1, AT_ONCE // width)
+    return (slice(start, start + step) for start in range(0, count, step))
+
+
+def packed(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
+    """Pack documents into sequences; see `pack`.
 
     Returns:
         The sequences in which something is learnt.
     """
-    parts = sorted((part for each in documents for part in _parts(each, length + 1)), key=len, reverse=True)
-    spaces, by_space, of_sequence = list[int](), dict[int, list[int]](), list[list[Tensor]]()
-    for part in parts:
-        place = bisect_left(spaces, len(part))
-        if place == len(spaces):
-            space, number = length + 1, len(of_sequence)
-            of_sequence.append([])
-        else:
-            space = spaces[place]
-            number = by_space[space].pop()
-            if not by_space[space]:
-                del spaces[place]
-        of_sequence[number].append(part)
-        if left := space - len(part):
-            if not by_space.setdefault(left, []):
-                insort(spaces, left)
-            by_space[left].append(number)
-    return _filled(of_sequence, length, end)
-
-
-def _filled(of_sequence: Sequence[Sequence[Tensor]], length: int, end: int) -> Sequences:
-    """Return sequences of given parts of documents."""
-    x = torch.full((len(of_sequence), length + 1), -1 - end)
-    learnt = torch.zeros(len(of_sequence), length + 1)
-    for number, inside in enumerate(of_sequence):
-        both = torch.cat([*inside])
-        x[number, : len(both)], learnt[number, : len(both)] = both[:, 0], both[:, 1].float()
-    y = learnt[:, 1:] * (x[:, 1:] >= 0)
-    used = y.any(dim=1)
-    return Sequences(x[used], y[used] * (int(used.sum()) / max(1, int(y.sum()))))
+    return _pack_pieces(documents, length, end, alone=False)
 
 
 def beginnings(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
     """Return the first tokens of each document in a sequence of its own, up to `length` that are predicted."""
-    first = [next(_parts(each, length + 1)) for each in documents]
-    return _filled([[each] for each in first], length, end)
+    return _pack_pieces(documents, length, end, alone=True)
 
 
-def _parts(document: Sequence[Piece], most: int) -> Iterator[Tensor]:
-    """Yield the parts of a document, (tokens, 2): its tokens, of which the first is marked, and whether each is learnt.
-
-    The last token of a part is the first one of the next, so that each is predicted once.
-    """
-    tokens = torch.cat([torch.tensor(piece.tokens, dtype=torch.int64) for piece in document])
-    learnt = torch.cat([torch.full((len(piece.tokens),), int(piece.learnt)) for piece in document])
-    for start in range(0, max(1, len(tokens) - 1), most - 1):
-        part = torch.stack([tokens[start : start + most], learnt[start : start + most]], dim=1)
-        part[0, 0] = -1 - part[0, 0]
-        yield part
+def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, alone: bool) -> Sequences:
+    corpus = Corpus(1 << 31)
+    for tokens, learnt in map(join_pieces, documents):
+        corpus.add([tokens], learnt, Document("", 0))
+    found = pack(corpus, corpus.documents, length, end, 1 << 31, alone)
+    return Sequences(found.x.long(), found.learnt * (len(found.x) / max(1, int(found.learnt.sum()))))
 
 
 def opened(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
@@ -107,4 +176,4 @@ def opened(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     begins, every = x < 0, torch.arange(x.shape[-1], device=x.device)
     first = torch.where(begins, every, 0).cummax(dim=-1).values
     sees = (first.unsqueeze(-1) == first.unsqueeze(-2)) & (every.unsqueeze(-1) >= every)
-    return torch.where(begins, -1 - x, x), every - first, sees
+    return torch.where(begins, -1 - x, x).long(), every - first, sees

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Any, NamedTuple, Protocol
 
-from quorate.tasks.language.documents import Message
+import numpy as np
 
-ANSWERS = "assistant"
-"""The role whose messages a model learns."""
+from quorate.tasks.language.chat_template import Answer, ChatTemplate, WrittenChat, count_shared
+from quorate.tasks.language.formats import Chat, Tokenized
+from quorate.tasks.language.long_texts import encode_in_windows
+from quorate.tasks.language.messages import ANSWERS as ANSWERS
+from quorate.tasks.language.messages import REASONING, Message, UnsupportedChat
 
 
 class Piece(NamedTuple):
@@ -36,19 +40,45 @@ class Tokens(Protocol):
     ends: frozenset[int]
 
     def encode(self, text: str) -> list[int]:
-        """Return the tokens of a text."""
+        """Return the tokens of a text that is to be continued, with the special ones that begin a document."""
+
+    def encode_long(self, pieces: Iterable[str]) -> Iterator[Sequence[int] | np.ndarray]:
+        """Yield, in parts, what `encode` returns for the text that some pieces make up."""
 
     def decode(self, tokens: Sequence[int]) -> str:
         """Return the text of tokens, without those that only mark something; a character cut in two is `\\ufffd`."""
 
+    def spell(self, tokens: Sequence[int]) -> str:
+        """Return the text of tokens, with the special ones."""
+
+    def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
+        """Return the tokens of a chat, of which the answers are learnt, and sentences for `Remarks.add`.
+
+        Raises:
+            UnsupportedChat: if the model can't learn it.
+        """
+
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
-        """Return a chat as it is learnt."""
+        """Return a chat as it is learnt; see `encode_chat`."""
 
     def question(self, messages: Sequence[Message]) -> list[int]:
         """Return a chat to which the model has to add an answer."""
 
     def save_pretrained(self, folder: str) -> Any:
         """Write what other programs need to cut texts alike."""
+
+
+def split_pieces(document: Tokenized) -> list[Piece]:
+    """Return the runs of tokens that are learnt, and of those that are not."""
+    pairs = zip(document.tokens.tolist(), document.learnt.tolist(), strict=True)
+    return [Piece([token for token, _ in run], learnt) for learnt, run in groupby(pairs, key=lambda each: each[1])]
+
+
+def join_pieces(pieces: Sequence[Piece]) -> Tokenized:
+    """Return the tokens of pieces, one after the other."""
+    tokens = np.array([token for piece in pieces for token in piece.tokens], dtype=np.int64)
+    learnt = np.array([piece.learnt for piece in pieces], dtype=bool)
+    return Tokenized(tokens, learnt.repeat([len(piece.tokens) for piece in pieces]))
 
 
 class Bytes:
@@ -59,14 +89,29 @@ class Bytes:
     def encode(self, text: str) -> list[int]:
         return list(text.encode("utf-8", "replace"))
 
+    def encode_long(self, pieces: Iterable[str]) -> Iterator[np.ndarray]:
+        return (np.frombuffer(each.encode("utf-8", "replace"), dtype=np.uint8) for each in pieces)
+
     def decode(self, tokens: Sequence[int]) -> str:
         return bytes(each for each in tokens if each < self.end).decode("utf-8", "replace")
 
+    def spell(self, tokens: Sequence[int]) -> str:
+        return b"".join(bytes([each]) if each < self.end else b"<end>" for each in tokens).decode("utf-8", "replace")
+
+    def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
+        if any("tool_calls" in each.extra for each in chat.messages):
+            raise UnsupportedChat("a `gpt` has no way to write calls of tools", "use a pretrained model that has")
+        remarks = ["a `gpt` leaves out the `tools` of {} chats"] if chat.tools else []
+        if any(each.extra.get(key) for each in chat.messages for key in REASONING):
+            remarks.append("a `gpt` leaves out reasoning in {} chats")
+        return join_pieces(self.chat(chat.messages)), remarks
+
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
         pieces = list[Piece]()
-        for role, content in messages:
-            pieces.append(Piece(self.encode(f"{role}\n"), False))
-            pieces.append(Piece([*self.encode(content), self.end], role == ANSWERS))
+        for message in messages:
+            pieces.append(Piece(self.encode(f"{message.role}\n"), False))
+            is_learnt = message.role == ANSWERS and message.learnt
+            pieces.append(Piece([*self.encode(message.content or ""), self.end], is_learnt))
         return pieces
 
     def question(self, messages: Sequence[Message]) -> list[int]:
@@ -93,55 +138,112 @@ class Pretrained:
 
     def __init__(self, tokenizer: Any, *configs: Any) -> None:
         self._tokenizer, self.size = tokenizer, len(tokenizer)
-        tokenizer.model_max_length = 1 << 60  # documents are longer, and are cut here
+        self._has_template = bool(tokenizer.chat_template)
         tokenizer.chat_template = tokenizer.chat_template or PLAIN
+        self._template = ChatTemplate(tokenizer)
         known = (tokenizer.eos_token_id, tokenizer.sep_token_id, tokenizer.pad_token_id, self.size - 1)
         self.end = int(next(each for each in known if each is not None))
-        ends = {self.end, *self._find_end_of_turn()}
+        ends = {self.end}
+        if self._template.end_of_turn:
+            ends.add(tokenizer.get_added_vocab()[self._template.end_of_turn])
         for config in configs:
             configured = getattr(config, "eos_token_id", None)
             ends.update([configured] if isinstance(configured, int) else configured or ())
         self.ends = frozenset(ends)
+        probe = tokenizer("a", return_special_tokens_mask=True)
+        added = [*probe["special_tokens_mask"], 0]
+        self._before = list(probe["input_ids"][: added.index(0)])
+        self._after = list(probe["input_ids"][len(self._before) + added.count(0) - 1 :])
+        if self._after[-1:] == [self.end]:  # a text that ends with it can't be continued; a document gets it anyway
+            self._after.pop()
 
-    def _find_end_of_turn(self) -> list[int]:
-        """Return the special token with which the template closes an answer, if there is one."""
-        try:
-            text = self._written([Message("user", "Question"), Message(ANSWERS, "Answer")])
-        except Exception:  # a template is a program, and may raise anything
-            return []
-        after = text.rpartition("Answer")[2].lstrip() if "Answer" in text else ""
-        added = [each for each in self._tokenizer.get_added_vocab().items() if each[0].strip()]
-        found = [(len(token), number) for token, number in added if after.startswith(token)]
-        return [max(found)[1]] if found else []
+    def _tokenize(self, text: str, **arguments: Any) -> Any:
+        # Not verbose: it would warn of texts that are longer than the model sees, which are cut later.
+        return self._tokenizer(text, add_special_tokens=False, return_attention_mask=False, verbose=False, **arguments)
 
     def encode(self, text: str) -> list[int]:
-        return list(self._tokenizer(text)["input_ids"])
+        return [*self._before, *self._tokenize(_replace_surrogates(text))["input_ids"], *self._after]
+
+    def encode_long(self, pieces: Iterable[str]) -> Iterator[Sequence[int]]:
+        if not self._tokenizer.is_fast:  # it tells no offsets, by which windows are joined
+            yield self.encode("".join(pieces))
+            return
+        yield self._before
+        yield from encode_in_windows(map(_replace_surrogates, pieces), self._encode_with_offsets)
+        yield self._after
+
+    def _encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        found = self._tokenize(text, return_offsets_mapping=True)
+        return found["input_ids"], found["offset_mapping"]
 
     def decode(self, tokens: Sequence[int]) -> str:
         return str(self._tokenizer.decode(list(tokens), skip_special_tokens=True))
 
+    def spell(self, tokens: Sequence[int]) -> str:
+        return str(self._tokenizer.decode(list(tokens), clean_up_tokenization_spaces=False))
+
+    def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
+        """Return the tokens of `apply_chat_template`, of which each answer is learnt with the token that closes it."""
+        written = self._template.write(chat)
+        if written.text != _replace_surrogates(written.text):
+            raise UnsupportedChat("they hold half of a character (a lone surrogate)")
+        tokens, spans = self._locate(written.text, written.answers)
+        sanitizes = getattr(self._tokenizer, "sanitize_control_tokens", False)  # and then tells no offsets
+        if sanitizes and tokens != self._template.apply(chat, written.messages, return_dict=False, **_QUIET):
+            raise UnsupportedChat("a message holds the text of a special token")
+        learnt, unlearnt = np.zeros((2, len(tokens)), dtype=bool)
+        for answer, span in zip(written.answers, spans, strict=True):
+            (learnt if answer.learnt else unlearnt)[span] = True
+        remarks = list(written.remarks)
+        if not self._has_template:
+            remarks.append("the model has no chat template, so {} chats are written as role, newline, content")
+        if self._tokenizer.is_fast and self._template.has_generation_marks(chat):
+            marked = self._apply_marks(chat, written, learnt, unlearnt)
+            if any(learnt[each.stop - 1] and not marked[each.stop - 1] for each in spans if each.stop):
+                remarks.append("in {} chats, the template's `generation` marks leave out the end of an answer")
+            learnt = marked
+        return Tokenized(np.array(tokens, dtype=np.int64), learnt), remarks
+
+    def _apply_marks(self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray) -> np.ndarray:
+        """Return the tokens that the template marks, without the answers that are not to be learnt."""
+        found = self._template.apply(chat, written.messages, return_assistant_tokens_mask=True, **_QUIET)
+        marked = np.array(found["assistant_masks"], dtype=bool)
+        for start, end in np.flatnonzero(np.diff(marked, prepend=False, append=False)).reshape(-1, 2):
+            if unlearnt[start:end].any():
+                marked[start:end] = learnt[start:end]
+        return marked
+
+    def _locate(self, text: str, answers: Sequence[Answer]) -> tuple[list[int], list[slice]]:
+        """Return the tokens of a text, and those that have a character of each answer."""
+        if not self._tokenizer.is_fast:
+            tokens = self._tokenize(text)["input_ids"]
+            parts = [[self._tokenize(text[:place])["input_ids"] for place in each[:2]] for each in answers]
+            return tokens, [slice(*(count_shared(tokens, one) for one in each)) for each in parts]
+        tokens, offsets = self._encode_with_offsets(text)
+        starts, ends = np.array(offsets, dtype=np.int64).reshape(-1, 2).T
+        spans = list[slice]()
+        for start, end, _ in answers:
+            first = int(np.searchsorted(ends, start, side="right"))
+            if first < len(tokens) and text[starts[first] : start].strip() and not text[start : ends[first]].strip():
+                # A special token that closes the header may swallow the blanks with which the answer begins.
+                first += tokens[first] in self._tokenizer.added_tokens_decoder
+            spans.append(slice(first, int(np.searchsorted(starts, end))))
+        return tokens, spans
+
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
-        """Return a chat; an answer is what the template adds to the question before it."""
-        text, done, pieces = self._written(messages), 0, list[Piece]()
-        for place, (role, _) in enumerate(messages):
-            if role != ANSWERS:
-                continue
-            question, answered = self._written(messages[:place], True), self._written(messages[: place + 1])
-            if text.startswith(answered) and answered.startswith(question) and len(question) >= done:
-                pieces += [Piece(self._plain(text[done : len(question)]), False)]
-                pieces += [Piece(self._plain(text[len(question) : len(answered)]), True)]
-                done = len(answered)
-        return [*pieces, Piece(self._plain(text[done:]), False)]
+        return split_pieces(self.encode_chat(Chat(messages))[0])
 
     def question(self, messages: Sequence[Message]) -> list[int]:
-        return self._plain(self._written(messages, True))
-
-    def _written(self, messages: Sequence[Message], asks: bool = False) -> str:
-        given = [each._asdict() for each in messages]
-        return str(self._tokenizer.apply_chat_template(given, tokenize=False, add_generation_prompt=asks))
-
-    def _plain(self, text: str) -> list[int]:
-        return list(self._tokenizer(text, add_special_tokens=False)["input_ids"]) if text else []
+        chat, given = Chat(messages), [each.to_dict() | {"content": each.content or ""} for each in messages]
+        return list(self._template.apply(chat, given, add_generation_prompt=True, return_dict=False, **_QUIET))
 
     def save_pretrained(self, folder: str) -> None:
         self._tokenizer.save_pretrained(folder)
+
+
+_QUIET = {"tokenizer_kwargs": {"verbose": False}}
+
+
+def _replace_surrogates(text: str) -> str:
+    """Return a text in which half of a character, which JSON can hold and a tokenizer refuses, is "?"."""
+    return text if text.isascii() else text.encode("utf-8", "replace").decode()

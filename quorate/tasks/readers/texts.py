@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import codecs
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import LIMIT, open_file, require_all_columns
 from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+
+_PIECE = 1 << 18  # bytes
 
 
 def read_text(path: Path) -> str:
@@ -17,6 +21,11 @@ def read_text(path: Path) -> str:
     Raises:
         DataError: if it can't be read, is no text, or has more than `LIMIT` bytes.
     """
+    return read_utf8(path).decode()
+
+
+def read_utf8(path: Path) -> bytes:
+    """Return what `read_text` does, as UTF-8. A string with one emoji takes four bytes for each of its characters."""
     with open_file(path) as file:
         if os.fstat(file.fileno()).st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
@@ -24,9 +33,27 @@ def read_text(path: Path) -> str:
         raw = file.read()
     refuse_other_formats(path, raw[:64])
     try:
-        text = raw.decode(encoding_of(raw[:4]))
+        text = _recode(raw, encoding_of(raw[:4]))
     except UnicodeDecodeError:
-        text = raw.decode("cp1252", "replace")
-    if "\0" in text:  # of a binary format, which may hold a table
+        text = _recode(raw, "cp1252", "replace")
+    del raw
+    if b"\0" in text:  # of a binary format, which may hold a table
         require_all_columns(path)
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+
+
+def _recode(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
+    if encoding != "utf-8-sig":
+        return b"".join(each.encode() for each in decode_in_pieces(raw, encoding, errors))
+    for _ in decode_in_pieces(raw):  # raises unless it is UTF-8
+        pass
+    return raw.removeprefix(codecs.BOM_UTF8)
+
+
+def decode_in_pieces(raw: bytes, encoding: str = "utf-8", errors: str = "strict") -> Iterator[str]:
+    """Yield the text of some bytes in pieces.
+
+    Raises:
+        UnicodeDecodeError: if they have another encoding.
+    """
+    return codecs.iterdecode((raw[start : start + _PIECE] for start in range(0, len(raw), _PIECE)), encoding, errors)

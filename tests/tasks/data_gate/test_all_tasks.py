@@ -138,6 +138,7 @@ def test_only_known_places_open_files_or_list_folders():
             "columns/sheet_markup.py",
         ),  # after `open_file`
         *("columns/tables.py", "data/labelled_files.py", "vision/decoding.py"),  # ask the gate for each file
+        "language/documents.py",  # likewise
         *("models/pretrained.py", "language/pretrained_blocks.py"),  # inside `loading`, which asks the gate
         *("models/base_model.py", "models/digests.py"),  # likewise
         *("columns/site_files.py", "digits.py", "script.py", "models/identity.py"),  # read none of a site's data

@@ -200,6 +200,8 @@ TASKS = {
         {
             "file": files,
             "column": column((None, "text")),
+            "prompt": column((None,)),
+            "format": one(None, "text", rare=("chat",)),
             "separator": lambda draw, folder: draw.one("\n\n", rare=(None,)) if folder.suffix == ".txt" else None,
             "owner": column((None, None, "ward")),
             "test_file": test_files,

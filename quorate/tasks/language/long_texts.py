@@ -1,0 +1,52 @@
+"""Tokenizes a long text in windows, with the same result as at once, which takes over 100 bytes for each character.
+
+A token depends on the characters near it. So each window begins at a token of the window before it, and overlaps its
+end. If both have the same tokens in the middle of the overlap, they are joined there. Otherwise the first one grows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+
+Encoder = Callable[[str], tuple[list[int], list[tuple[int, int]]]]
+"""Returns the tokens of a text, without special ones around it, and the first and last character of each."""
+WINDOW = 1 << 17  # characters
+_OVERLAP = 32  # windows overlap by this fraction of `window`
+
+
+def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WINDOW) -> Iterator[list[int]]:
+    """Yield the tokens of the text that some pieces make up, in parts."""
+    rest, text = iter(pieces), ""
+
+    def read(length: int) -> str:
+        """Return up to so many characters from the beginning of the current window."""
+        nonlocal text
+        while len(text) <= length and (piece := next(rest, None)) is not None:
+            text += piece
+        return text[:length]
+
+    size, overlap, done = window, window // _OVERLAP, 0
+    tokens, offsets = encode(read(size))
+    while len(text) > size:
+        begin = offsets[min(_find(offsets, size - overlap), len(offsets) - 1)][0] if offsets else 0
+        low, high = begin + overlap // 4, size - overlap // 4
+        first, last = _find(offsets, low), _find(offsets, high)
+        # A tokenizer that drops unknown characters miscounts all offsets after them, and ends too early.
+        if done <= first < last and begin and offsets[-1][1] == size:
+            following, places = encode(read(begin + max(window, 2 * overlap))[begin:])
+            start, end = _find(places, low - begin), _find(places, high - begin)
+            shifted = [(one + begin, other + begin) for one, other in places[start:end]]
+            if following[start:end] == tokens[first:last] and shifted == offsets[first:last]:
+                yield tokens[done:first]
+                text, tokens, offsets, done = text[begin:], following, places, start
+                size, overlap = max(window, 2 * overlap), window // _OVERLAP
+                continue
+        size, overlap = 2 * size, 2 * overlap
+        tokens, offsets = encode(read(size))
+    yield tokens[done:]
+
+
+def _find(offsets: list[tuple[int, int]], place: int) -> int:
+    """Return the number of the first token that begins at a character or after it."""
+    return bisect_left(offsets, place, key=lambda each: each[0])

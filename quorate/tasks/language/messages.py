@@ -1,0 +1,159 @@
+"""The messages of a chat, from the JSON of OpenAI's API, of `transformers` and of ShareGPT."""
+
+from __future__ import annotations
+
+import ast
+import json
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from quorate.core.errors import DataError
+
+MESSAGES = "messages"
+"""The key of JSON that holds a chat: a list of `{"role": "user", "content": "..."}`."""
+ANSWERS = "assistant"
+"""The role whose messages a model learns."""
+REASONING = ("reasoning_content", "thinking", "reasoning")
+"""The keys under which an answer may have its reasoning."""
+
+_EXAMPLE = '[{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]'
+_ROLES = {
+    "human": "user",
+    **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "ai", "bing", "bard", "function_call"), ANSWERS),
+    **dict.fromkeys(("observation", "function_response", "function"), "tool"),
+    **{role: role for role in ("system", "developer", "user", ANSWERS, "tool")},
+}
+_WEIGHTS = ("weight", "train", "training")  # of OpenAI, and of Axolotl
+
+
+class Message(NamedTuple):
+    """A message of a chat.
+
+    Args:
+        role: "system", "user", "tool" or "assistant", whose messages are answers.
+        content: its text; None if it has none, as a call of a tool.
+        extra: its other fields, such as `tool_calls` and `reasoning_content`, which the chat template gets as they are.
+        learnt: whether it is learnt if it is an answer.
+    """
+
+    role: str
+    content: str | None
+    extra: Mapping[str, Any] = {}
+    learnt: bool = True
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the message as a chat template takes it."""
+        return {"role": self.role, "content": self.content, **self.extra}
+
+
+class UnsupportedChat(DataError):
+    """A chat is valid, but a model can't learn it. The problem quotes none of its text; the hint may."""
+
+
+def messages_of(given: Any, where: str) -> list[Message]:
+    """Return the messages of a chat, as JSON holds them.
+
+    Args:
+        where: the place of the chat, for errors.
+
+    Raises:
+        DataError: if they have another form.
+    """
+    if not isinstance(given, list) or not given:
+        raise DataError(f"{where}: `{MESSAGES}` is no list of messages", _EXAMPLE)
+    return [_read_message(each, where) for each in given]
+
+
+def read_chat(given: Any, where: str) -> list[Message]:
+    """Return the messages of a chat in a data set, which may use ShareGPT's names; see `messages_of`."""
+    given = parse_nested(given)
+    if not isinstance(given, list):
+        raise DataError(f"{where}: the chat is no list of messages", _EXAMPLE)
+    return [_read_message(_translate(parse_nested(each), where), where) for each in given]
+
+
+def is_chat(value: Any) -> bool:
+    """Return whether a value is a list that begins with a message, or the JSON of such a list."""
+    value = parse_nested(value)
+    first = parse_nested(value[0]) if isinstance(value, list) and value else None
+    return isinstance(first, Mapping) and ("role" in first or {"from", "value"} <= first.keys())
+
+
+def parse_nested(value: Any) -> Any:
+    """Return the list or object that a text holds as JSON, or as pandas writes it to CSV; other values as they are."""
+    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
+        return value
+    try:
+        return json.loads(value)
+    except (ValueError, RecursionError):
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # of invalid escapes in what is no literal
+                return json.loads(json.dumps(ast.literal_eval(value.strip())))
+        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return value
+
+
+def _translate(given: Any, where: str) -> Any:
+    """Return a message of ShareGPT, or of an early version of OpenAI's API, with today's names."""
+    if not isinstance(given, Mapping):
+        return given
+    message = {key: value for key, value in given.items() if value is not None}
+    if "role" not in message and "from" in message:
+        message["role"] = message.pop("from")
+    if "content" not in message and "value" in message:
+        message["content"] = message.pop("value")
+    role = str(message.get("role")).lower()
+    calls = message.pop("content", None) if role == "function_call" else message.pop("function_call", None)
+    if (calls := parse_nested(calls or message.get("tool_calls"))) is not None:
+        message["tool_calls"] = [_read_call(each, where) for each in (calls if isinstance(calls, list) else [calls])]
+    return message | ({"role": _ROLES[role]} if role in _ROLES else {})
+
+
+def _read_call(given: Any, where: str) -> dict[str, Any]:
+    """Return a call of a tool in the form of `transformers`, in which `function` holds name and arguments."""
+    call = parse_nested(given)
+    if isinstance(call, Mapping) and "function" not in call:
+        function = {key: value for key, value in call.items() if key not in ("id", "type")}
+        call = {"type": "function", "function": function} | ({"id": call["id"]} if "id" in call else {})
+    function = call["function"] if isinstance(call, Mapping) else None
+    if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
+        example = '"tool_calls": [{"type": "function", "function": {"name": "weather", "arguments": {"city": "Rome"}}}]'
+        raise DataError(f"{where}: a call of a tool has no `name`", example)
+    return dict(call)
+
+
+def _read_message(given: Any, where: str) -> Message:
+    fields = {key: value for key, value in given.items() if value is not None} if isinstance(given, Mapping) else {}
+    role, content = fields.pop("role", None), fields.pop("content", None)
+    if role == "tool" and content is not None and not isinstance(content, str) and not _has_parts(content):
+        content = json.dumps(content, ensure_ascii=False)
+    if isinstance(content, list):
+        content = _join_parts(content, where)
+    may_be_null = role == ANSWERS and not fields.keys() & {"text", "value", "message"}
+    if not isinstance(role, str) or not (isinstance(content, str) or (content is None and may_be_null)):
+        raise DataError(f"{where}: a message needs `role` and `content`, both texts", _EXAMPLE)
+    weights = [fields.pop(key) for key in _WEIGHTS if key in fields]
+    if any(each not in (0, 1) for each in weights):
+        raise DataError(
+            f"{where}: the `weight` of a message is neither 0 nor 1", '"weight": 0 keeps an answer unlearnt'
+        )
+    if not fields.get("tool_calls"):  # templates take the key alone for a call
+        fields.pop("tool_calls", None)
+    return Message(role, content, fields, all(weights))
+
+
+def _has_parts(content: Any) -> bool:
+    kinds = ("text", "input_text", "output_text", "image", "image_url")
+    return isinstance(content, list) and any(
+        isinstance(each, Mapping) and each.get("type") in kinds for each in content
+    )
+
+
+def _join_parts(parts: Sequence[Any], where: str) -> str:
+    """Return the text of content that is a list of parts."""
+    texts = [each.get("text") if isinstance(each, Mapping) else each for each in parts]
+    if not all(isinstance(each, str) for each in texts):
+        raise UnsupportedChat(f"{where}: a message has a part that is no text, such as an image", _EXAMPLE)
+    return "".join(map(str, texts))

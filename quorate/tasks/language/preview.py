@@ -1,0 +1,79 @@
+"""Shows which tokens of some files a language model learns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from quorate.tasks.language.corpus import Corpus, Encoder
+from quorate.tasks.language.documents import iterate_documents
+from quorate.tasks.language.formats import Selection, Tokenized
+from quorate.tasks.language.remarks import Remarks
+from quorate.tasks.language.tokens import Tokens, split_pieces
+
+
+class Run(NamedTuple):
+    """Neighbouring tokens that are all learnt, or all not, with their text."""
+
+    learnt: bool
+    tokens: list[int]
+    text: str
+
+
+class Example(NamedTuple):
+    """A document.
+
+    Args:
+        where: its file and its place in it.
+        tokens: number of all its tokens.
+        runs: its tokens, as far as they fit into one sequence.
+    """
+
+    where: str
+    tokens: int
+    runs: list[Run]
+
+
+class Preview(NamedTuple):
+    """The numbers of all documents, of their tokens and of those that are learnt, and the first documents."""
+
+    documents: int
+    tokens: int
+    learnt: int
+    notes: list[str]
+    examples: list[Example]
+
+
+def preview_file(file: Path, selection: Selection, separator: str, tokens: Tokens, length: int, shown: int) -> Preview:
+    """Read a file as the task `language_model` does, before any documents are held out for the test.
+
+    Args:
+        shown: number of examples.
+
+    Raises:
+        DataError: if the task would refuse the file.
+    """
+    corpus, remarks = Corpus(tokens.size), Remarks()
+    documents = iterate_documents(file.parent, file.name, selection, "", separator, remarks)
+    added = enumerate(Encoder(tokens, length, remarks).add_all(documents, corpus))
+    places = [document.where for number, document in added if number < shown]
+    spans, examples = corpus.documents, list[Example]()
+    for where, start, size in zip(places, spans.starts, spans.sizes, strict=False):
+        document = corpus.take(np.arange(start, start + min(size, length + 1)))
+        document.learnt[0] = False  # nothing precedes it from which it could be predicted
+        examples.append(Example(where, int(size), list(_spell_runs(document, tokens))))
+    return Preview(len(spans.starts), int(spans.sizes.sum()), corpus.count_learnt(), remarks.list_notes(), examples)
+
+
+def _spell_runs(document: Tokenized, tokens: Tokens) -> Iterator[Run]:
+    """Yield the runs of a document. Each is decoded after those before it, as a blank or a character may span both."""
+    whole, count, done = tokens.spell(document.tokens.tolist()), 0, 0
+    for piece in split_pieces(document):
+        count += len(piece.tokens)
+        text = tokens.spell(document.tokens[:count].tolist())
+        end = max(done, len(text if whole.startswith(text) else text.rstrip("\ufffd")))
+        yield Run(piece.learnt, piece.tokens, whole[done:end])
+        done = end
