@@ -31,6 +31,7 @@ from quorate.training.loss_terms import Term, Trial, known_terms, observed_terms
 from quorate.training.reductions import Reduction, ReductionMode, zero_of
 
 _TRIALS = ((0.0, 0.5), (0.25, 0.75, 0.999))  # places in the data of the samples of the two trial batches
+_ATTEMPTS, _SHIFT = 8, 0.382  # for each of them, and the distance between their places
 _SMALL = 1 << 10  # entries of the tensors that a trial keeps for its backward pass, which covers only scalars
 _FEWEST_READ, _MOST_READ, _READ_ENTRIES = 16, 1 << 10, 1 << 21  # of samples that are not in memory
 
@@ -240,10 +241,18 @@ class LossWeights:
         """Return the terms that two trials show; none if these fail, which the first gradient then reports."""
         for saves_memory in (True, False):  # a model may compute gradients in its forward pass
             try:
-                return observed_terms(*(self._try(places, saves_memory) for places in _TRIALS))
+                return observed_terms(*(self._try_with_labels(places, saves_memory) for places in _TRIALS))
             except Exception:
                 continue
         return []
+
+    def _try_with_labels(self, places: Sequence[float], saves_memory: bool) -> Trial:
+        """Return a trial that has something to learn, if one is found: without labels, a loss may take a shortcut."""
+        for attempt in range(_ATTEMPTS):
+            trial = self._try([(place + attempt * _SHIFT) % 1 for place in places], saves_memory)
+            if any(trial.slopes.values()):
+                break
+        return trial
 
     def _try(self, places: Sequence[float], saves_memory: bool) -> Trial:
         indices = torch.tensor([int(place * len(self._data)) for place in places])

@@ -48,6 +48,12 @@ def test_usual_labels_are_counted_without_a_forward_pass(name):
     assert not training(losses.task(name)).loss_weights.need_forward
 
 
+def test_a_loss_that_branches_is_weighted_if_the_first_samples_tried_have_no_label():
+    x, y = losses.tensors("padded")
+    y[0], y[6] = losses.PAD, losses.PAD
+    require_equal_in_parts(training(replace(losses.task("branching"), train=Data(x, y))))
+
+
 def test_a_penalty_on_parameters_is_no_sum_over_samples():
     model = losses.layers()
     task = replace(losses.task("tokens"), model=lambda: model)
