@@ -230,7 +230,7 @@ def _sequences(
     elif count >= _FEW or not corpus.is_all_learnt:
         own, others = (every.select(each.numpy()) for each in divided(count, share))
     else:
-        remarks.add(f"the test has the last {share:.0%} of each text, as there are few")
+        remarks.add(f"the test has the last {100 * share:.3g}% of each text, as there are few")
         own, others = _divide_texts(every, share)
     # Owners are numbered in the order in which the training's documents name them, and then the test's.
     first = np.unique(np.concatenate([own.owners, others.owners]), return_index=True)[1]

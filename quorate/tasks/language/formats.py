@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from quorate.core.errors import DataError
-from quorate.tasks.language.messages import ANSWERS, MESSAGES, Message, is_chat, parse_nested, read_chat
+from quorate.tasks.language.messages import ANSWERS, MESSAGES, SAVE_NESTED, Message, is_chat, parse_nested, read_chat
 from quorate.tasks.normalizer import IGNORED
 
 Format = Literal["auto", "text", "chat", "completion", "alpaca", "tokens"]
@@ -168,7 +168,8 @@ def read_content(layout: Layout, fields: Mapping[str, Any], where: str) -> list[
     if layout.format == "text":
         text = _read_text(fields, layout.fields[0], where)
         return [text] if text.strip() else []
-    if layout.format == "completion" and not any(map(is_chat, values)):
+    is_text = not any(isinstance(each, list) for each in values)
+    if layout.format == "completion" and is_text and not all(map(is_chat, values)):
         return [Completion(*(_read_text(fields, name, where) for name in layout.fields))]
     if layout.format == "alpaca":
         messages = _read_alpaca(fields, layout.fields[1], where)
@@ -249,6 +250,8 @@ def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[T
 
 def _read_numbers(fields: Mapping[str, Any], name: str, where: str) -> np.ndarray:
     values = parse_nested(fields[name])
+    if isinstance(values, str):
+        raise DataError(f"{where}: `{name}` is a text that is no list in JSON", SAVE_NESTED)
     if not isinstance(values, list) or not all(isinstance(each, int) and abs(each) < 2**62 for each in values):
         raise DataError(
             f"{where}: `{name}` is no list of whole numbers", "give one for each token, or remove the column"

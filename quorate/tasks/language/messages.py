@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ ANSWERS = "assistant"
 """The role whose messages a model learns."""
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """The keys under which an answer may have its reasoning."""
+SAVE_NESTED = "write lists as JSON, or save the data as JSON lines or Parquet"
 
 _EXAMPLE = '[{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]'
 _ROLES = {
@@ -24,6 +26,7 @@ _ROLES = {
     **dict.fromkeys(("observation", "function_response", "function"), "tool"),
     **{role: role for role in ("system", "developer", "user", ANSWERS, "tool")},
 }
+_PRINTED = re.compile(r"\[\{'(role|from|content)': .*\}\n \{'(role|from|content)': ")  # by NumPy, without commas
 _WEIGHTS = ("weight", "train", "training")  # of OpenAI, and of Axolotl
 
 
@@ -68,6 +71,8 @@ def messages_of(given: Any, where: str) -> list[Message]:
 def read_chat(given: Any, where: str) -> list[Message]:
     """Return the messages of a chat in a data set, which may use ShareGPT's names; see `messages_of`."""
     given = parse_nested(given)
+    if isinstance(given, str):
+        raise DataError(f"{where}: the chat is a text that is not valid JSON", SAVE_NESTED)
     if not isinstance(given, list):
         raise DataError(f"{where}: the chat is no list of messages", _EXAMPLE)
     return [_read_message(_translate(parse_nested(each), where), where) for each in given]
@@ -75,9 +80,15 @@ def read_chat(given: Any, where: str) -> list[Message]:
 
 def is_chat(value: Any) -> bool:
     """Return whether a value is a list that begins with a message, or the JSON of such a list."""
-    value = parse_nested(value)
-    first = parse_nested(value[0]) if isinstance(value, list) and value else None
-    return isinstance(first, Mapping) and ("role" in first or {"from", "value"} <= first.keys())
+    parsed = parse_nested(value)
+    if isinstance(parsed, str):  # `read_chat` refuses it
+        return _PRINTED.match(parsed) is not None
+    first = parse_nested(parsed[0]) if isinstance(parsed, list) and parsed else None
+    if not isinstance(first, Mapping) or not ("role" in first or {"from", "value"} <= first.keys()):
+        return False
+    # A text that is to be learnt may be JSON with a key `role`, too.
+    is_message = str(first.get("role", first.get("from"))).lower() in _ROLES and first.keys() & {"content", "value"}
+    return not isinstance(value, str) or bool(is_message)
 
 
 def parse_nested(value: Any) -> Any:

@@ -35,6 +35,7 @@ FORMATS = {
     "chosen chat": ({"text": "No", "messages": [USER, ANSWER]}, {"format": "chat"}, CHAT),
     "chosen text": ({"text": "No", "messages": [USER, ANSWER]}, {"format": "text"}, "N[o<end>]"),
     "completion": ({"prompt": "Bond: ", "completion": " 007"}, {}, "Bond: [ 007<end>]"),
+    "json": ({"prompt": "Who?", "completion": '[{"role": "boss"}]'}, {}, 'Who?[[{"role": "boss"}]<end>]'),
     "own names": ({"q": "Hi", "a": "None"}, {"prompt": "q", "column": "a"}, "Hi[None<end>]"),
     "as chat": ({"q": "Hi", "a": "None"}, {"prompt": "q", "column": "a", "format": "chat"}, CHAT),
     "lists": ({"prompt": [USER, ANSWER, USER], "completion": [ANSWER]}, {}, "user\nHi<end>assistant\nNone<end>" + CHAT),
@@ -80,6 +81,7 @@ def load(path, **settings):
 
 @pytest.mark.parametrize("suffix", [".jsonl", ".json", ".parquet", ".csv", ".arrow"])
 @pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.integration
 def test_each_format_is_read_from_each_kind_of_file(tmp_path, name, suffix):
     record, settings, expected = FORMATS[name]
     task = load(save(tmp_path / f"a{suffix}", [record] * 10), **settings)
@@ -97,6 +99,8 @@ def test_each_format_is_read_from_each_kind_of_file(tmp_path, name, suffix):
         ({"messages": [USER, ANSWER | {"weight": 0.5}]}, "`weight` of a message is neither 0 nor 1"),
         ({"messages": [{"role": "user"}]}, "needs `role` and `content`"),
         ({"messages": [USER]}, "no answer to learn"),
+        ({"dialog": f"[{USER}\n {ANSWER}]"}, "save the data as JSON lines or Parquet"),
+        ({"input_ids": "[1 2]"}, "save the data as JSON lines or Parquet"),
         ({"input_ids": [1, 257]}, "not among the model's 257"),
         ({"input_ids": [1, 2, 3], "labels": [2, 3, -100]}, "labels are not shifted"),
         ({"input_ids": [1, 2, 3], "labels": 1}, "`labels` is no list"),
@@ -164,6 +168,7 @@ def test_prompt_and_completion_are_tokenized_as_one_text(tmp_path, kind, prompt,
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.integration
 def test_a_large_corpus_is_stored_compactly_with_the_same_batches(tmp_path, monkeypatch, encoding):
     texts = [f"{'Grüße, ' * number}\n€" for number in range(1, 30)]
     (tmp_path / "a.txt").write_text("\n\n".join(texts), encoding, newline="\r\n")
@@ -183,6 +188,7 @@ def test_a_large_corpus_is_stored_compactly_with_the_same_batches(tmp_path, monk
 
 
 @pytest.mark.parametrize("suffix", [".jsonl", ".parquet", ".csv", ".arrow"])
+@pytest.mark.integration
 def test_records_pass_the_gate_of_a_site(tmp_path, suffix):
     records = [{"id": str(n // 2), "text": "secret", "messages": [USER, ANSWER]} for n in range(20)]
     settings = {"name": "language_model", "file": save(tmp_path / f"a{suffix}", records).name, "unit": "document"}
