@@ -33,7 +33,15 @@ TOPICS: Mapping[str, Sequence[str]] = {
     "Accuracy": ("papers", "accuracy", "periods", "easgd", "batch_norm", "convex", "comparisons"),
     "The simulator": ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
     "Real processes": ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects"),
-    "Large models": ("pipeline_speed", "pipelines", "sharded_memory", "placement", "serving", "language_machines"),
+    "Large models": (
+        "pipeline_speed",
+        "pipelines",
+        "sharded_memory",
+        "placement",
+        "serving",
+        "language_machines",
+        "corpus_memory",
+    ),
     "Federations": (
         "federated_speed",
         "backward_passes",
