@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +52,7 @@ class BaseIdentity:
             RunError: if the entry is damaged.
         """
         entry = facts.get(KEY) or {}
-        types = {each.name: type(each.default) for each in fields(cls)}
+        types = {name: type(default) for name, default in asdict(cls()).items()}
         if not isinstance(entry, Mapping) or any(
             type(entry.get(key, kind())) is not kind for key, kind in types.items()
         ):
