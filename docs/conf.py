@@ -13,6 +13,7 @@ NAVIGATION = {
         "quickstart",
         "tables",
         "language-models",
+        "architectures",
         "gallery",
         "choosing",
         "comparing",

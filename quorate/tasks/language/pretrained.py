@@ -106,13 +106,23 @@ class PretrainedModel(LanguageModel):
     @cached_property
     def _path(self) -> TrainingPath:
         """How the model is called on packed documents, measured when it is first needed."""
+        if next(self.model.parameters()).is_meta:
+            raise RecipeError(
+                f"`{self._name}` is a language model of `transformers`, which can't be cut into layers for training",
+                'a program in which each worker has the whole model, such as "synchronous_sgd"',
+            )
         path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
         if self._checkpoint is not None:
             _check_weights(self._name, self._checkpoint, self._has_adapters)
         return path
 
     def _find_plain_reason(self) -> str | None:
-        return self._plain_reason or self._path.reason
+        return self._plain_reason or (self._path.reason if self._can_measure else "nothing is measured yet")
+
+    @property
+    def _can_measure(self) -> bool:
+        """Whether `_path` is known, or can be measured now: under `torch.func`, the parameters are wrapped."""
+        return "_path" in vars(self) or not torch._C._are_functorch_transforms_active()
 
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
         if self._plain_reason is None and self._path.packing is not None:
@@ -121,16 +131,19 @@ class PretrainedModel(LanguageModel):
         alone = [call_plain(self.model, tokens[row, begin:end]).logits[0] for row, begin, end in spans]
         return torch.cat(alone).unflatten(0, tokens.shape)
 
+    def _has_auxiliary_loss(self) -> bool:
+        if not self._can_measure:
+            return bool(getattr(self.model.config.get_text_config(), "output_router_logits", False))
+        return self._path.auxiliary
+
     def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
         count = len(tokens) - 1
-        document = tokens[: min(self.context, count + ends_document)]
-        if not (self.training and self._path.auxiliary and len(document) > 1):
-            logits = call_plain(self.model, tokens[:-1]).logits[0]
-            return functional.cross_entropy(logits.float(), tokens[1:], reduction="none")
-        output = call_plain(self.model, document, labels=document[None])
+        # The model is given the last token of a document, too, as it is with `labels`, unless that changes positions.
+        document = tokens[: count + (ends_document and count not in (self.context, self.rope_switch))]
+        has_more = self.training and len(document) > 1 and self._has_auxiliary_loss()
+        output = call_plain(self.model, document, **({"labels": document[None]} if has_more else {}))
         surprise = functional.cross_entropy(output.logits[0, :count].float(), tokens[1:], reduction="none")
-        auxiliary: Tensor = output.loss - surprise[: len(document) - 1].mean()
-        return surprise + auxiliary
+        return surprise + (output.loss - surprise[: len(document) - 1].mean()) if has_more else surprise
 
     @cached_property
     def _generation_path(self) -> GenerationPath:

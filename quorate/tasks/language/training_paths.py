@@ -94,7 +94,7 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
             "a smaller `length`, or a causal language model that takes `input_ids` alone",
         ) from error
     if of_long.sizes - of_short.sizes:
-        return TrainingPath(None, "this model selects the top tokens of a sequence, and packing changes how ties end")
+        return TrainingPath(None, "this model attends to the top k tokens, and packing changes how it breaks ties")
     expected = torch.cat(alone)
     by_positions, reason = _try_packing(model, "positions", x, expected)
     by_mask, _ = _try_packing(model, "mask", x, expected)

@@ -12,9 +12,9 @@ from quorate.tasks.language.pretrained import Lora
 from quorate.tasks.language.rows import Held
 from quorate.tasks.language_model import language_model
 
-LENGTH, NEW_TOKENS = 24, 10
-TEXTS = ["the quick brown fox jump", "a red hat", "two big dogs", "no", "wet cats purr", "a hot pan"]
-PROMPTS = ["the quick", "no"]  # one is longer than a window, and the other outgrows it
+LENGTH, NEW_TOKENS = 20, 6
+TEXTS = ["the quick brown fox.", "a red hat", "wet cats", "no", "a big dog barks"]
+PROMPTS = ["the quick", "nine"]  # one is longer than a window, and the other outgrows it
 
 
 class Verdict(NamedTuple):
@@ -86,7 +86,10 @@ def compare(folder, data):
         for name, each in adapted.named_parameters():
             if "lora_B" in name:
                 each.normal_(0, 0.02, generator=torch.Generator().manual_seed(0))
-    compare_training(task, adapted, adapted.model, documents)
+    try:
+        compare_training(task, adapted, adapted.model, documents)
+    except RecipeError as error:
+        raise AssertionError(f"it is refused with adapters only: {error}") from error
     return Verdict(model.path_note is None, not model.generation_notes, is_divisible, as_generate, needs_targets)
 
 

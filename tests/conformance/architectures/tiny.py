@@ -9,7 +9,6 @@ _VOCABULARY, _LAYERS, _MOST_PARAMETERS = 128, 4, 5_000_000
 _DEPTH = r"(num_hidden|num|n|decoder|encoder|num_decoder|num_encoder)_layers?|num_blocks"
 
 _SIZES = {  # the first pattern that matches the whole name of a setting applies
-    _DEPTH: _LAYERS,
     r"n_(input|output|recurrent)_layers|num_layers_per_stack|max_window_layers|num_kv_shared_layers": 2,
     r".*vocab_size(_base|_per_layer_input)?|.*_vocab": _VOCABULARY,
     r"max_position_embeddings|n_positions|n_ctx|max_seq_len|max_target_positions|context_length": 128,
@@ -49,7 +48,6 @@ _SPECIAL = {  # settings that depend on each other, or that have no default
     "nemotron": {"num_key_value_heads": 2},
     "qwen4_exp": {"indexer_n_heads": 4, "indexer_kv_heads": 1, "indexer_head_dim": 16}
     | {"indexer_budget": 8, "indexer_compress_ratio": 2},
-    "reformer": {"axial_pos_embds": False, "attn_layers": ["local"] * 2},
     "xlm": {"causal": True},
     "xmod": {"default_language": "en_XX"},
     "zamba": _HYBRID | {"attention_hidden_size": 128, "attention_head_dim": 32},
@@ -74,7 +72,7 @@ def save_tiny(folder, kind, dtype=torch.float32, **settings):
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     default = transformers.AutoConfig.for_model(kind)
-    values = _shrink(default.to_dict())
+    values = _shrink(default.to_dict(), _count_layers(kind, default.get_text_config().to_dict()))
     text = values.get("text_config", values)
     text.update(_SPECIAL.get(kind.removesuffix("_text"), {}) | settings)
     config = type(default).from_dict(values)
@@ -98,12 +96,24 @@ def save_tiny(folder, kind, dtype=torch.float32, **settings):
     return str(folder)
 
 
-def _shrink(values):
+def _count_layers(kind, values):
+    """Return 2, or more for a model with more kinds of layers, or with settings that refer to certain ones."""
+    lists = [each for name, each in values.items() if name.endswith(("_types", "_type")) and isinstance(each, list)]
+    has_many = any(len(set(map(str, each))) > 2 for each in lists)
+    refers = any(
+        each and re.search("layer_(id|index)|shared_layers|_layer_(period|freq)", name) for name, each in values.items()
+    )
+    return _LAYERS if has_many or refers or kind.removesuffix("_text") in _SPECIAL else 2
+
+
+def _shrink(values, layers):
     """Return the values of a configuration, and of those within it, with small sizes."""
     depth = next((each for name, each in values.items() if re.fullmatch(_DEPTH, name) and each), None)
-    small = {name: _shrink_value(name, each, depth) for name, each in values.items() if name != "per_layer_config"}
+    small = {
+        name: _shrink_value(name, each, depth, layers) for name, each in values.items() if name != "per_layer_config"
+    }
     if own := "layer_types" in values and values.get("per_layer_config"):  # the settings of each kind of layer
-        of_kind = {values["layer_types"][int(number)]: _shrink(each) for number, each in own.items()}
+        of_kind = {values["layer_types"][int(number)]: _shrink(each, layers) for number, each in own.items()}
         small["per_layer_config"] = {at: of_kind[its] for at, its in enumerate(small["layer_types"]) if its in of_kind}
     if "head_dim" in small and small["head_dim"] is None:
         small["head_dim"] = 16
@@ -114,23 +124,25 @@ def _shrink(values):
     return small
 
 
-def _shrink_value(name, value, depth):
+def _shrink_value(name, value, depth, layers):
     if isinstance(value, dict):
-        return value if name in ("id2label", "label2id") else _shrink(value)
+        return value if name in ("id2label", "label2id") else _shrink(value, layers)
     if name == "is_decoder":
         return True
     if re.search("token_(id|index)$", name) and (value is not None or name == "eos_token_id"):
         return {"eos_token_id": 0, "pad_token_id": 1, "bos_token_id": 2}.get(name, _VOCABULARY - 1)
     if isinstance(value, list | tuple) and len(value) == depth:
-        return [_shrink_value(name, each, None) for each in _pick_layers(list(value))]
+        return [_shrink_value(name, each, None, layers) for each in _pick_layers(list(value), layers)]
+    if type(value) is int and re.fullmatch(_DEPTH, name):
+        return min(value, layers)
     if type(value) is int:
         return next((min(value, size) for pattern, size in _SIZES.items() if re.fullmatch(pattern, name)), value)
     return value
 
 
-def _pick_layers(kinds):
+def _pick_layers(kinds, layers):
     """Return the entries of a few layers, among which is each kind that fits."""
     if kinds == list(range(len(kinds))):
-        return kinds[:_LAYERS]
+        return kinds[:layers]
     different = [each for number, each in enumerate(kinds) if each not in kinds[:number]]
-    return (different * _LAYERS)[: min(_LAYERS, len(kinds))]
+    return (different * layers)[: min(layers, len(kinds))]
