@@ -129,6 +129,8 @@ def export(
         where = final_model.to_safetensors(final, out or run / f"{name}.safetensors")
     elif form == Form.PRETRAINED:
         where = final_model.to_pretrained(final, out or run / name)
+        if note := getattr(final.module, "export_note", None):
+            err_console.print(note, markup=False)
     elif form == Form.ONNX:
         where = final_model.to_onnx(final, out or run / f"{name}.onnx")
     else:

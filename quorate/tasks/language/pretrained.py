@@ -194,6 +194,15 @@ class PretrainedModel(LanguageModel):
         finally:
             self._tokenizer.model_max_length = unlimited
 
+    @property
+    def export_note(self) -> str | None:
+        """A sentence that says that `save_pretrained` rounds the trained weights; None if it doesn't."""
+        dtypes = () if self._has_adapters or self._checkpoint is None else self._checkpoint.dtypes.values()
+        if halves := {torch.bfloat16, torch.float16}.intersection(dtypes):
+            name = str(min(halves, key=str)).removeprefix("torch.")
+            return f"the weights are rounded to {name}, as those of the base model; --format safetensors keeps float32"
+        return None
+
     @contextmanager
     def _with_all_ends(self) -> Iterator[None]:
         """Let `generation_config` name all end tokens for a while, so that `transformers` stops where we do."""

@@ -134,4 +134,5 @@ def test_an_export_has_the_dtype_of_its_base_and_the_limit_of_its_tokenizer(tmp_
     torch.testing.assert_close(exported, base, rtol=0, atol=0)
     assert json.loads((out / "config.json").read_text())["dtype"] == "bfloat16"
     assert transformers.AutoTokenizer.from_pretrained(out).model_max_length == 128
+    assert "rounded to bfloat16" in model.export_note
     assert {each.dtype for each in model.parameters()} == {torch.float32}
