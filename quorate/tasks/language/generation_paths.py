@@ -77,8 +77,9 @@ def make_blocks(model: Any) -> PretrainedBlocks:
 def make_stand_in(part: Any) -> Any:
     """Return a whole model of the architecture of a part, whose random weights share the memory of the largest one."""
     part = _without_adapters(part)
+    whole: Any = type(part).__base__  # see `pretrained_blocks.load`
     with torch.device("meta"):
-        model = type(part).__base__(copy.deepcopy(part.config))  # see `pretrained_blocks.load`
+        model = whole(copy.deepcopy(part.config))
     for module in model.modules():
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, torch.zeros_like(buffer, device="cpu"))
@@ -127,7 +128,7 @@ def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:
                 new = [text[part.start : part.start + part.tokens] for text, part in zip(texts, parts, strict=True)]
                 starts = [part.start + part.tokens for part in parts]
                 last = torch.stack([logits[end - 1] for logits, end in zip(expected, starts, strict=True)])
-                if not are_close(sample_logits(compute(torch.cat(new), parts)), last):
+                if not are_close(model, texts[0], sample_logits(compute(torch.cat(new), parts)), last):
                     return False
     except Exception:  # the model asks for more than the path offers, in a way of its own
         return False

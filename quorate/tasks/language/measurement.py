@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,6 +15,8 @@ from quorate.core.global_generators import seeded
 
 _COLUMNS = 256  # logits of each position that are compared
 _ROUNDING = 2e-4  # of logits in float32, relative to their spread
+_MOST_ROUNDING = 2e-2  # likewise, of a model that is measured to amplify rounding
+_MARGIN = 8  # of an error over the measured rounding
 
 _T = TypeVar("_T")
 
@@ -37,12 +40,35 @@ def sample_logits(logits: Tensor) -> Tensor:
     return logits[..., :: max(1, logits.shape[-1] // _COLUMNS)].float().clamp(min=-1e4)
 
 
-def are_close(found: Tensor, expected: Tensor) -> bool:
-    """Return whether logits (positions, vocabulary) are equal up to rounding at every position."""
+def find_error(found: Tensor, expected: Tensor) -> float:
+    """Return the largest error of the logits (positions, vocabulary) of a position, relative to their spread."""
+    if found.shape != expected.shape:
+        return math.inf
     allowed = expected > -1e4  # some models rule tokens out
     mean = (expected * allowed).sum(-1, keepdim=True) / allowed.sum(-1, keepdim=True)
     spread = ((expected - mean) * allowed).norm(dim=-1)
-    return found.shape == expected.shape and bool(((found - expected).norm(dim=-1) <= _ROUNDING * spread).all())
+    return float(((found - expected).norm(dim=-1) / spread.clamp(min=1e-30)).max())
+
+
+def are_close(model: Any, tokens: Tensor, found: Tensor, expected: Tensor) -> bool:
+    """Return whether logits (positions, vocabulary) are equal up to the model's rounding on tokens (length,)."""
+    error = find_error(found, expected)
+    return error <= _ROUNDING or (error <= _MOST_ROUNDING and error <= _MARGIN * _measure_rounding(model, tokens))
+
+
+def _measure_rounding(model: Any, tokens: Tensor) -> float:
+    """Return by how much the logits change with the last bits of the embeddings.
+
+    Models with very large attention scores, such as Pythia, amplify rounding a hundred times more than others.
+    """
+
+    def disturb(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+        noise = torch.randn(output.shape, generator=torch.Generator().manual_seed(0)).to(output)
+        return output * (1 + torch.finfo(torch.float32).eps * noise)
+
+    expected = sample_logits(call_plain(model, tokens).logits[0])
+    with model.get_input_embeddings().register_forward_hook(disturb):
+        return find_error(sample_logits(call_plain(model, tokens).logits[0]), expected)
 
 
 def measure(model: Any, function: Callable[[], _T]) -> _T:

@@ -143,7 +143,9 @@ class PretrainedModel(LanguageModel):
         has_more = self.training and len(document) > 1 and self._has_auxiliary_loss()
         output = call_plain(self.model, document, **({"labels": document[None]} if has_more else {}))
         surprise = functional.cross_entropy(output.logits[0, :count].float(), tokens[1:], reduction="none")
-        return surprise + (output.loss - surprise[: len(document) - 1].mean()) if has_more else surprise
+        if has_more:
+            surprise = surprise + (output.loss - surprise[: len(document) - 1].mean())
+        return surprise
 
     @cached_property
     def _generation_path(self) -> GenerationPath:

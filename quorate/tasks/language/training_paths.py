@@ -6,6 +6,7 @@ the full length of a sequence, and if no gradient flows from one document into a
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -78,8 +79,8 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
     try:
         _require_causal(model, name)
         if _has_auxiliary_loss(model):
-            reason = "its configuration adds an auxiliary loss, which is computed for each document"
-            return TrainingPath(None, reason, auxiliary=True)
+            why = "its configuration adds an auxiliary loss, which is computed for each document"
+            return TrainingPath(None, why, auxiliary=True)
         tokens = opened(x)[0]
         documents = [tokens[row, begin:end] for row, begin, end in document_spans(x)]
         with _Selections() as of_long:
@@ -111,7 +112,7 @@ def _try_packing(model: Any, packing: Packing, x: Tensor, expected: Tensor) -> t
         if _leaks(model, packing):
             return None, "packed documents would influence each other in this model"
         found = sample_logits(call_packed(model, packing, *opened(x))).flatten(0, 1)
-        if not are_close(found, expected):
+        if not are_close(model, opened(x[:1])[0][0], found, expected):
             return None, "this model computes other logits for a packed document than for the document alone"
     except Exception as error:
         return None, f"this model fails on packed documents ({short(error)})"
@@ -140,7 +141,8 @@ def _require_causal(model: Any, name: str) -> None:
     first, second = synthetic_tokens(model, 2, _SHORT)
     same = _SHORT // 2 + 1
     second[:same] = first[:same]
-    if not are_close(*(sample_logits(call_plain(model, each).logits[0, :same]) for each in (first, second))):
+    found, expected = (sample_logits(call_plain(model, each).logits[0, :same]) for each in (first, second))
+    if not are_close(model, first, found, expected):
         is_encoder = getattr(model.config, "is_decoder", None) is False
         raise RecipeError(
             f"`{name}` is not causal as it is configured: it sees the tokens that it has to predict",
@@ -152,11 +154,16 @@ def _require_causal(model: Any, name: str) -> None:
 def _has_auxiliary_loss(model: Any) -> bool:
     """Return whether the loss that the model computes from labels is more than a cross-entropy."""
     tokens = synthetic_tokens(model, 1, _SHORT)[0]
+    logger = logging.getLogger("transformers")
+    level = logger.level
+    logger.setLevel(logging.ERROR)  # some models remark on the loss that they choose
     try:
         output = call_plain(model, tokens, labels=tokens[None])
         loss, logits = float(output.loss), output.logits[0].float()
     except Exception:  # it has no loss of its own
         return False
+    finally:
+        logger.setLevel(level)
     # The decoders of translation models expect labels that the caller has shifted.
     known = functional.cross_entropy(logits[:-1], tokens[1:]), functional.cross_entropy(logits, tokens)
     return all(abs(loss - float(each)) > _LOSS_ROUNDING * float(each) for each in known)

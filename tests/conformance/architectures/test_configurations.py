@@ -60,6 +60,14 @@ def test_a_leak_below_rounding_is_found(tmp_path):
     assert "influence each other" in model.path_note
 
 
+def test_a_model_that_amplifies_rounding_is_still_packed(tmp_path):
+    model = PretrainedModel(save_tiny(tmp_path, "gpt2"), 64, None)
+    for block in model.model.transformer.h:  # a bias of all keys adds a large constant to the scores of a query
+        block.attn.c_attn.bias.data[64:128] += 1e4
+    assert model.path_note is None
+    assert model.generation_notes == []
+
+
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize("kind", ["llama", "mistral", "mixtral", "lfm2"])
 def test_torch_func_gives_the_gradient_of_each_sequence(kind, tmp_path):
