@@ -87,9 +87,7 @@ class PretrainedModel(LanguageModel):
                 f"`{name}` sees {context} tokens at once, but `length` is {length}", f"length = {context}"
             )
         own, generation_config = tokenizer(name), getattr(model, "generation_config", None)
-        longest = own.model_max_length
         super().__init__(Pretrained(own, generation_config, config), context)
-        self._tokenizer, self._longest = own, longest
         self._held, self._checkpoint, self._has_adapters = held, checkpoint, lora is not None
         self.model: Any = model
         if lora is not None:
@@ -190,11 +188,7 @@ class PretrainedModel(LanguageModel):
         else:
             with _cast(self.model, self._checkpoint.dtypes), self._with_all_ends():
                 self.model.save_pretrained(str(folder))
-        unlimited, self._tokenizer.model_max_length = self._tokenizer.model_max_length, self._longest
-        try:
-            self.tokens.save_pretrained(str(folder))
-        finally:
-            self._tokenizer.model_max_length = unlimited
+        self.tokens.save_pretrained(str(folder))
 
     @property
     def export_note(self) -> str | None:
