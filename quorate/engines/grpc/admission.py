@@ -63,8 +63,7 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     if CLASSES in fingerprints and hello.facts.get(CLASSES, fingerprints[CLASSES]) != fingerprints[CLASSES]:
         return (
             "its data have other classes than the server's, so that it would number them differently: list all classes"
-            ' in [task] of the recipe, as in classes = ["a", "b"] for texts, or'
-            ' features = [{name = "label", kind = "category", categories = ["a", "b"]}]'
+            ' in [task] of the recipe, as in classes = ["a", "b"]'
         )
     if PROTECTED_BUFFERS in fingerprints and hello.facts.get(PROTECTED_BUFFERS) != fingerprints[PROTECTED_BUFFERS]:
         return (

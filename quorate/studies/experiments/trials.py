@@ -33,7 +33,7 @@ TRIALS = Path("runs") / "trials"
 _FORMAT = 1
 _COMPATIBLE_VERSIONS = ("0.3.0.dev0",)
 """Earlier releases whose trials are reused, the newest first."""
-_CORRECTED_TASKS = ("images", "language_model", "text")
+_CORRECTED_TASKS = ("images", "language_model", "table", "text", "vertical_table")
 """Tasks whose results those releases computed differently, so that their trials are run again."""
 _DIGITS = 16
 _WHY = "the run is one of an experiment"

@@ -355,6 +355,7 @@ def quantiles(column: SharedColumn, own: np.ndarray, shares: Sequence[float], ou
         wanted = share * below[-1]
         place = min(int(np.searchsorted(below, wanted, side="left")), len(own) - 1)  # the range that holds it
         low, high = edges[max(0, place - 2)], edges[min(place - 1, len(edges) - 1)]
+        high = low if not outer and high == np.nextafter(low, np.inf) else high  # a range of one number
         within = (wanted - below[place - 1]) / max(1, below[place] - below[place - 1])
         found.append(float((low if share < 0.5 else high) if outer else low + within * (high - low)))
     return found
