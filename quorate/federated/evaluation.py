@@ -18,9 +18,9 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
-from quorate.tasks.normalizer import compute_normalizer
 from quorate.training.evaluation import output_of, outputs_on
 from quorate.training.gradient import TaskError
 from quorate.training.measurement import LOSS, measure_pieces

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from torch import Tensor, nn
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.core.normalizer import IGNORED
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
 from quorate.tasks.data import Data as Data
-from quorate.tasks.normalizer import IGNORED
 
 if TYPE_CHECKING:
     from quorate.tasks.data.new_rows import NewRows

@@ -25,8 +25,8 @@ from torch.utils.data import DataLoader, Dataset
 from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest
 from quorate.core.global_generators import after_import
+from quorate.core.normalizer import unwrap_loss
 from quorate.tasks import Task, accuracy, accuracy_of_probabilities, own_loss
-from quorate.tasks.normalizer import unwrap_loss
 from quorate.tasks.readers import require_folder
 
 _OWN_LOSS = "output.loss"

@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.global_generators import preserved
+from quorate.core.normalizer import IGNORED, reduction_of, unwrap_loss
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy, class_dimension, logits, own_loss
 from quorate.tasks.data import to_device
-from quorate.tasks.normalizer import IGNORED, reduction_of, unwrap_loss
 from quorate.training.accuracy import OF_CLASSES, THRESHOLDS, Accuracy, find_counted_terms, select_class_calls
 from quorate.training.gradient import Objective, apply
 from quorate.training.joined_outputs import on_cpu

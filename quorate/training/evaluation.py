@@ -10,10 +10,10 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import preserved
+from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
-from quorate.tasks.normalizer import IGNORED
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.joined_outputs import bytes_of, joined, on_cpu, shapes_of
 from quorate.training.loss_calls import LossCalls

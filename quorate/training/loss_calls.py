@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.tasks.normalizer import FUNCTIONS, count_terms, reduction_of
+from quorate.core.normalizer import FUNCTIONS, count_terms, reduction_of
 from quorate.training.call_mode import CallMode
 
 _LOSSES = frozenset([*FUNCTIONS.values(), functional.gaussian_nll_loss])

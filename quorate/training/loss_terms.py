@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.weak import WeakIdKeyDictionary
 
-from quorate.tasks.normalizer import IGNORED, compute_normalizer, count_terms, reduction_of, unwrap_loss
+from quorate.core.normalizer import IGNORED, compute_normalizer, count_terms, reduction_of, unwrap_loss
 from quorate.training.call_mode import find_tensors
 from quorate.training.reductions import OF_CLASSES, SUMS, Reduction, ReductionMode, Site
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.tasks.normalizer import FUNCTIONS, argument_names, count_terms, reduction_of
+from quorate.core.normalizer import FUNCTIONS, argument_names, count_terms, reduction_of
 from quorate.training import call_mode
 from quorate.training.call_mode import CallMode
 

@@ -25,12 +25,12 @@ from torch.func import functional_call, grad, vmap
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.global_generators import seeded
+from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.privacy.differential.example_loss import ExampleLoss
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
 from quorate.tasks import Data, own_loss
-from quorate.tasks.normalizer import compute_normalizer
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.tasks.normalizer import IGNORED, argument_names, reduction_of
+from quorate.core.normalizer import IGNORED, argument_names, reduction_of
 from quorate.training.call_mode import CallMode
 from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, zero_of
 

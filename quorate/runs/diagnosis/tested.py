@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from quorate.core.normalizer import IGNORED, unwrap_loss
 from quorate.tasks import Data, accuracy, class_dimension, logits
 from quorate.tasks.data.samples import subset
-from quorate.tasks.normalizer import IGNORED, unwrap_loss
 from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import output_of
 from quorate.training.training import Training

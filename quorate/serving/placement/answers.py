@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
 from quorate.serving.placement.activation_messages import received
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.model_units import ModelUnits
 from quorate.tasks import Data, class_dimension
-from quorate.tasks.normalizer import IGNORED
 from quorate.training.activations import Activations
 from quorate.training.gradient import apply
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.core.tiers import Tier
 from quorate.exchange.codecs.identity import Identity
@@ -32,7 +33,6 @@ from quorate.serving.placement.forecast import Costs
 from quorate.serving.placement.model_units import ModelUnits, Work, seconds_of, units_of
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
-from quorate.tasks.normalizer import IGNORED
 from quorate.training.activations import each_of, size_of
 from quorate.training.gradient import apply
 

@@ -13,8 +13,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from quorate.core.errors import DataError
+from quorate.core.normalizer import IGNORED
 from quorate.tasks.language.messages import ANSWERS, MESSAGES, SAVE_NESTED, Message, is_chat, parse_nested, read_chat
-from quorate.tasks.normalizer import IGNORED
 
 Format = Literal["auto", "text", "chat", "completion", "alpaca", "tokens"]
 

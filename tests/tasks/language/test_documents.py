@@ -9,6 +9,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from quorate.core.errors import DataError
+from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.tasks import language_model as module
 from quorate.tasks.data.validation import on_training_data
@@ -19,7 +20,6 @@ from quorate.tasks.language.packing import opened
 from quorate.tasks.language.preview import preview_file
 from quorate.tasks.language.tokens import Bytes, Pretrained
 from quorate.tasks.language_model import language_model
-from quorate.tasks.normalizer import compute_normalizer
 from tests.tasks.data_gate.sites import load_guarded
 from tests.tasks.language.vocabularies import KINDS, build_tokenizer
 
