@@ -35,5 +35,6 @@ def test_the_programs_exist():
 
 @pytest.mark.parametrize("text", EXAMPLES)
 def test_the_examples_are_valid(text, tmp_path):
+    (tmp_path / "train.py").write_text("def make_optimizer(model): ...")
     read = recipe.resolve(BASE | tomllib.loads(text), "page", tmp_path)
     assert read.seed == tomllib.loads(text).get("seed", 0)

@@ -129,6 +129,7 @@ def test_only_known_places_open_files_or_list_folders():
         if name in reading or (name == "read_text" and isinstance(node.func, ast.Attribute))
     }
     assert {each for each in found if not each.startswith("data_gate/")} == {
+        "data/background_loading.py",  # the source of the main script
         "readers/__init__.py",  # `open_file`, which asks the gate
         *(
             "readers/npz.py",
