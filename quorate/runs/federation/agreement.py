@@ -77,6 +77,8 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
     computed = {"training": recipe.gradients, "buffers": recipe.buffers, "privacy": recipe.privacy}
     for name, settings in (computed | {"early_stopping": recipe.early_stopping}).items():
         tables[name] = settings.model_dump(mode="json", exclude_defaults=True, exclude={"ledger", "patience", "mode"})
+    if recipe.self_check.plain:
+        tables["self_check"] = {"plain": sorted(recipe.self_check.plain)}
     whole = {"seed": recipe.seed, "workers": recipe.workers, "quorate": VERSION.split(".")[0]}
     files = {f"{FILE}{name}": _number(text) for name, text in _code(recipe.folder)[: _MOST // 4]}
     single = whole | {
