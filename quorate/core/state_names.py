@@ -8,6 +8,7 @@ flat layout.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -16,6 +17,7 @@ from quorate.core.layout import Layout
 from quorate.core.trees import Tree, branch, flatten, leaves, map_tree, nest
 
 EXCHANGE = "exchange"
+_OUTER = "outer"  # the state of an outer optimizer, which is empty at first, and covers running statistics, too
 RESIDUALS = ("residual", "momentum")
 """Names under which codecs keep a part of this worker's updates that has not been sent yet."""
 
@@ -84,6 +86,32 @@ def clear_residuals(state: Tree, entries: Sequence[slice]) -> None:
         elif name in RESIDUALS:
             for place in entries:
                 each[place] = 0
+
+
+def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
+    """Return a saved state with the frozen parameters that `forward` changes, which releases before 0.4 did not save.
+
+    They begin with their initial values again, as they did when such a release resumed a run.
+
+    Args:
+        given: The program's initial state.
+    """
+    named = {} if layout.module is None else dict(layout.module.named_parameters())
+    first = layout.numel - layout.buffers
+    end = next((start for name, _, start in layout.places if start >= first and name in named), layout.numel)
+
+    def complete(initial: Tensor | Tree | None, saved: Tensor | Tree) -> Tensor | Tree:
+        if not isinstance(saved, Tensor):
+            return add_frozen(initial, saved, layout) if isinstance(initial, Mapping) else saved
+        is_short = isinstance(initial, Tensor) and (initial.shape, saved.shape) == ((layout.numel,), (end,))
+        return torch.cat([saved, cast(Tensor, initial)[end:].to(saved.device)]) if is_short else saved
+
+    if end == layout.numel:
+        return held
+    held = joined(held, layout.parameters)
+    if isinstance(outer := held.get(_OUTER), Mapping):
+        given = {**given, _OUTER: map_tree(lambda each: each.new_zeros(layout.numel), outer)}
+    return {name: complete(given.get(name), each) for name, each in held.items()}
 
 
 def misfit(given: Tree, held: Tree) -> tuple[str, str | None] | None:

@@ -388,12 +388,15 @@ def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: obje
     """
     mine = saved.own.get(rank, {})
     mine = state_names.joined(mine, layout) if isinstance(layout, Layout) else state_names.copied(mine)
-    for given, held in ((shared, saved.shared), (own, mine)):
+    common = saved.shared
+    if isinstance(layout, Layout):
+        common, mine = state_names.add_frozen(shared, common, layout), state_names.add_frozen(own, mine, layout)
+    for given, held in ((shared, common), (own, mine)):
         differs = state_names.misfit(given, held)
         if differs is not None:
             problem, hint = differs
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)
-    return saved.step, saved.shared, mine
+    return saved.step, common, mine
 
 
 def parameters_of(shared: Tree, own: Tree) -> Tensor | None:

@@ -10,12 +10,13 @@ from quorate.core import checkpoint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError
 from quorate.core.jsonl import read_lines
+from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.settings import RecordSettings
 from quorate.core.trees import flatten
 from quorate.engines.trace import Trace
 from quorate.runs.energy_counters import EnergyCounters
-from quorate.runs.recorder import RunRecorder, merge, metrics_path
+from quorate.runs.recorder import RunRecorder, merge, metrics_path, restored
 from quorate.tasks.digits import digits
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
@@ -168,6 +169,16 @@ def test_what_codecs_keep_is_saved_as_it_was_when_committed_by_parameter_name(re
     assert torch.equal(own["exchange"]["residual"], torch.ones(d))
     own["exchange"]["range"].add_(1)
     assert torch.equal(recorder(saved).restore(1, {}, begun)[2]["exchange"]["range"], torch.zeros(2))
+
+
+def test_a_checkpoint_of_release_0_3_gets_the_frozen_parameters_that_it_lacks():
+    model = torch.nn.ParameterDict({"student": torch.zeros(2), "teacher": torch.full((3,), 7.0)})
+    model["teacher"].requires_grad_(False)
+    layout = Layout.of(model, ["teacher"])
+    saved = Checkpoint(5, {"parameters": torch.ones(2), "optimizer": {"momentum_buffer": torch.ones(2)}}, {}, [])
+    step, shared, _ = restored(saved, 0, {"parameters": layout.flatten(model), "optimizer": {}}, {}, layout)
+    assert (step, shared["parameters"].tolist()) == (5, [1, 1, 7, 7, 7])
+    assert shared["optimizer"]["momentum_buffer"].tolist() == [1, 1]
 
 
 def test_a_checkpoint_of_other_codecs_is_refused(recorder, training, tmp_path):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -15,6 +15,7 @@ from quorate.core.layout import Layout
 from quorate.runs.self_check.isolation import IndependentSamples, isolate
 from quorate.runs.self_check.steps import PlainStep, project
 from quorate.tasks import Data
+from quorate.training.frozen_state import UndoneWrites
 from quorate.training.gradient import Batch, Objective, TaskError, require_finite
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -126,8 +127,8 @@ class Trial:
         named, views = dict(self._objective.named_parameters()), layout.views(initial)
         trained = {name: each for name, each in named.items() if each.requires_grad}
         constant = {name: each for name, each in named.items() if name not in views}
-        before, frozen = project_all(trained), project_all(constant)
-        with self.isolate(seed, unpacked=True):
+        before, writes = project_all(trained), UndoneWrites(constant)
+        with self.isolate(seed, unpacked=True), writes if constant else nullcontext():
             for name, parameter in trained.items():
                 parameter.grad = None
                 if name in views and parameter.data_ptr() == views[name].data_ptr():  # the run's, which are read-only
@@ -148,8 +149,7 @@ class Trial:
                 name.removeprefix("model."): None if each.grad is None else project(each.grad)
                 for name, each in trained.items()
             }
-            after = project_all({name: each for name, each in self._objective.named_parameters() if name in constant})
-        if changed := next((name for name, each in frozen.items() if not each.allclose(after[name], 0, 0, True)), None):
+        if changed := min(writes.written, default="").removeprefix("model."):
             raise ChangedParameter(
                 f"the forward pass changes the frozen parameter `{changed}`, which all simulated"
                 " workers would share and no checkpoint would hold",
