@@ -97,6 +97,7 @@ def create(
         base_model: the pretrained or frozen weights that the run began with; see
             `quorate.tasks.models.identity.BaseIdentity`.
         data_notes: what the data hold, and what was assumed or left out where they were read.
+        self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
         skipped: damaged samples that were left out, of "train" and "test": their number, that of all, the first ones.
         tokens_per_second: of texts, that all workers have learnt from, in real time.
         batching: how a simulation computes gradients: "exact" or "vectorised".
