@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 import polars as pl
 
@@ -25,6 +26,19 @@ def has_codes(text: pl.Series, few: int) -> bool:
         return True
     with_letter = all(bool(some.str.contains(r"\d\p{L}").all()) for some in (known.head(_FIRST), known))
     return with_letter and known.str.len_chars().n_unique() == 1 and len(known) > few and known.n_unique() == len(known)
+
+
+def is_singular_and_plural(units: Collection[str]) -> bool:
+    """Return whether units are one word in its two forms, such as `day` and `days`; `m` and `ms` are two units."""
+    word = min(units, key=len)
+    is_word = word.isalpha() and (word in ("yr", "hr", "wk", "mo", "lb") or (len(word) > 2 and word[1:].islower()))
+    return is_word and set(units) in (
+        {word, f"{word}s"},
+        {"Tag", "Tage"},
+        {"Woche", "Wochen"},
+        {"Monat", "Monate"},
+        {"Jahr", "Jahre"},
+    )
 
 
 def has_labelled_codes(text: pl.Series) -> bool:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
-from quorate.tasks.columns.codes import has_codes, has_labelled_codes
+from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
 from quorate.tasks.columns.settings import ColumnSettings, Kind, meanings
 from quorate.tasks.columns.spellings import is_category, merge_spellings
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
@@ -248,11 +248,14 @@ class _Reader:
             units = " and ".join(f"`{unit}`" if unit else "none" for unit in found.units[:3])
             if not asked and bool(text.cast(pl.String).str.contains(r"\d\p{L}").any()):
                 return None  # codes such as 12A
-            raise DataError(
-                f"`{self.table.path}`: column `{self.source}` has numbers with several units: {units}",
-                "convert them to one unit in the file",
-            )
-        return self._quantities(values, cells, found.units[0] if found.units else "", note, asked)
+            if not asked and any(re.match(r":\d", unit) for unit in found.units):
+                return None  # titres such as 1:40, and times of day
+            if not is_singular_and_plural(found.units):
+                raise DataError(
+                    f"`{self.table.path}`: column `{self.source}` has numbers with several units: {units}",
+                    "convert them to one unit in the file, or " + self._hint('kind = "category"'),
+                )
+        return self._quantities(values, cells, max(found.units, key=len, default=""), note, asked)
 
     def _quantities(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
         """Return a column of numbers, or the key if they only count the rows."""

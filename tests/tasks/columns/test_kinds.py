@@ -191,3 +191,18 @@ def test_doubtful_years_of_two_digits_are_refused_until_they_are_described(tmp_p
     with pytest.raises(DataError, match=f"write {next(iter(setting))} = "):
         columns(tmp_path, cells)
     assert columns(tmp_path, cells, a=setting)["a"].values[0] == (first - date(1970, 1, 1)).days
+
+
+def test_a_unit_may_have_a_plural(tmp_path):
+    found = columns(tmp_path, {"stay": repeated("1 day", "2 days", "10 days"), "age": repeated("1 Jahr", "3 Jahre")})
+    assert (found["stay"].values.to_list()[:3], found["stay"].unit) == ([1, 2, 10], "days")
+    assert found["age"].values.to_list()[:2] == [1, 3]
+    for cells in (("1 m", "2 ms"), ("1 day", "2 days", "3 weeks")):
+        with pytest.raises(DataError, match="several units"):
+            columns(tmp_path, {"x": repeated(*cells), "y": repeated("a", "b")})
+
+
+def test_titres_and_times_of_day_have_no_units(tmp_path):
+    found = columns(tmp_path, {"titre": repeated("1:40", "1:80", "1:160"), "time": repeated("8:30", "12:15")})
+    assert [each.kind for each in found.values()] == ["category", "category"]
+    assert found["titre"].values.to_list()[:3] == ["1:40", "1:80", "1:160"]
