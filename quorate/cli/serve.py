@@ -141,7 +141,14 @@ def serve(
             from quorate.cli import serving_table
 
             stack.enter_context(serving_table.live(served, err_console))
-        (served.wait or threading.Event().wait)()
+        (served.wait or _wait_for_signal)()
+
+
+def _wait_for_signal() -> None:
+    """Wait for ever, in short spells: a signal that another thread receives does not wake the main thread."""
+    never = threading.Event()
+    while not never.wait(0.2):
+        pass
 
 
 def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed: str | None = None) -> None:
