@@ -39,8 +39,8 @@ def predict(
     inputs: Annotated[
         Path | None,
         typer.Argument(
-            help="A table with the columns of the task's data; `.npy`; or `.npz` or `.safetensors` with `x` and"
-            " optionally `y`. Default: the task's test data.",
+            help="A table with the columns of the task's data; an image, or a folder of images; `.npy`; or `.npz` or"
+            " `.safetensors` with `x` and optionally `y`. Default: the task's test data.",
             show_default=False,
         ),
     ] = None,
@@ -79,6 +79,8 @@ def predict(
     if cluster is not None:
         raise RunError("--cluster describes the machines of a private prediction", "--private --cluster ...")
     rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
+    for note in () if rows is None else rows.notes:
+        err_console.print(escape_controls(note), markup=False)
     if rows is not None and out is not None:
         prediction_files.require_room(out, len(rows.x))
     if rows is None:

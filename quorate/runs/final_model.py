@@ -211,7 +211,7 @@ def _question(x: Tensor, like: Tensor) -> None:
         strange = int((~x.isfinite()).reshape(len(x), -1).any(dim=1).sum())
         text = f"{strange} of {len(x)} inputs hold a NaN or an infinity" if strange else ""
     else:
-        most, usual = float(x.abs().max()), float(like.abs().max())
+        most, usual = float(x.float().abs().max()), float(like.float().abs().max())
         differ = like.is_floating_point() and most > 100 * usual > 0
         text = f"the inputs reach {most:g}, and those of the task {usual:.3g}: scale them alike" if differ else ""
     if text:

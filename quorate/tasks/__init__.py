@@ -66,7 +66,7 @@ class Task:
         cautions: sentences that are printed where they apply: "mean", if parameters are averaged that workers have
             trained by themselves; "examples", if DP-SGD protects single samples.
         describe: returns the inputs (...) of a sample as text by column, for reports; None: they are shown as numbers.
-        read_rows: reads a table with new rows, for predictions; None: by the names of a data frame's columns.
+        read_rows: reads new rows or images, for predictions; None: by the names of a data frame's columns.
         guess: returns the outputs for inputs (n, ...) of a model that always expects the same, with which the trained
             one is compared; None: it expects the frequencies of the classes, or the mean target.
         pretrained: whether the initial parameters come from a training, so that the trained model is compared with it.

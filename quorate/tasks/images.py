@@ -6,6 +6,7 @@ shorter side, and cut in the middle. Those that are missing or damaged are left 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core.errors import MissingFile, RecipeError
+from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import measures
@@ -23,6 +24,7 @@ from quorate.tasks.columns.encoding import Feature, build_classes, classified
 from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table
+from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
 from quorate.tasks.vision.pixel_range import check_range
@@ -128,7 +130,26 @@ def images(
         metrics=measures.of_classes(answer.categories),
         settled=settled,
         notes=[*notes, *how],
+        read_rows=partial(_read_new_images, reader, answer),
     )
+
+
+def _read_new_images(reader: Reader, answer: Feature, path: Path) -> NewRows:
+    """Read an image, or all in a folder and below it, as the training images were read; their names are the keys."""
+    if not path.exists():
+        raise DataError(f"there is no file or folder `{path}`")
+    root = path if path.is_dir() else path.parent
+    found = sorted(path.rglob("*")) if path.is_dir() else [path]
+    names = [each.relative_to(root) for each in found if each.suffix.lower() in SUFFIXES and not each.is_dir()]
+    names = [each for each in names if not any(part.startswith(".") for part in each.parts)]
+    if not names:
+        raise DataError(
+            f"`{path}` holds no images, and this model reads no rows of a table",
+            "give `quorate predict` a file such as x.png, or a folder of them; or give encoded inputs as `x`",
+        )
+    x, kept, notes, _ = read_images([root / each for each in names], reader, chooses_range=False)
+    keys = [os.fsencode(names[place]).decode(errors="replace") for place in kept.tolist()]
+    return NewRows(x, None, "file", keys, answer.categories, logits=True, notes=notes)
 
 
 def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tuple[Transform, list[str]]:

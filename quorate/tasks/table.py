@@ -30,6 +30,7 @@ from quorate.tasks.columns.encoding import (
     input_of,
     inputs,
     list_assumptions,
+    list_surprises,
     target_of,
     targets,
 )
@@ -190,12 +191,14 @@ def _new_rows(
         rows = read(needed=needed)
     except DataError:  # maybe what is to be predicted is filled with something else
         rows = read(needed={each.name: needed[each.name] for each in features[:-1]})
-    y = None
+    y, notes = None, [*rows.notes, *list_surprises(rows.columns, features[:-1])]
     with suppress(DataError):  # most files with new rows have no targets
         y, known = targets(rows.columns, features[-1])
         y = y if len(known) == len(rows) else None
+        if 0 < len(known) < len(rows):
+            notes.append(f"no measures: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
     classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
-    return NewRows(x, y, *own_keys(rows.columns, needed), classes, logits=classes is not None)
+    return NewRows(x, y, *own_keys(rows.columns, needed), classes, logits=classes is not None, notes=notes)
 
 
 class _Scaled(nn.Module):

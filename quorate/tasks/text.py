@@ -140,7 +140,10 @@ def _read_new_rows(
     texts = rows.columns[column]
     given = _Texts(texts.values.to_list(), texts, ())
     x = _encoded(given, torch.arange(len(rows)), tokens, padding, length, exact=True)
-    return NewRows(x, None, *own_keys(rows.columns, [column, answer.name]), answer.categories, logits=True)
+    empty = texts.values.null_count()
+    notes = [f"`{column}` is missing in {empty:,} of {len(rows):,} rows, whose classes are guesses"] if empty else []
+    keys = own_keys(rows.columns, [column, answer.name])
+    return NewRows(x, None, *keys, answer.categories, logits=True, notes=[*rows.notes, *notes])
 
 
 class _Texts(NamedTuple):

@@ -100,3 +100,19 @@ def test_an_image_is_judged_by_its_header_and_a_pipe_is_not_opened(tmp_path):
     os.mkfifo(tmp_path / "pipe.png")
     assert read_image(tmp_path / "huge.png", 8, "colour") == "too large"
     assert read_image(tmp_path / "pipe.png", 8, "colour") == "damaged"
+
+
+def test_new_images_are_read_on_the_scale_of_the_training(tmp_path):
+    for name, value in {"all/a/0": 1000, "all/a/1": 1000, "all/b/0": 3000, "all/b/1": 3000, "new/x/0": 2000}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(np.full((8, 8), value, dtype=np.uint16)).save(tmp_path / f"{name}.png")
+    (tmp_path / "new" / "broken.png").write_bytes(b"\x89PNG cut short")
+    (tmp_path / "new.csv").write_text("file\nnew/x/0.png\n")
+    task = images(data=tmp_path, recipe_folder=tmp_path, folder="all", size=8, test=0.25)
+    found = task.read_rows(tmp_path / "new")
+    assert (found.keys, found.classes) == (["x/0.png"], ("a", "b"))
+    assert found.notes[0] == "left out 1 damaged image: `broken.png`"
+    torch.testing.assert_close(found.x[0], (task.train.x.amin(0) + task.train.x.amax(0)) / 2)
+    assert torch.equal(task.read_rows(tmp_path / "new" / "x" / "0.png").x, found.x)
+    with pytest.raises(DataError, match="holds no images"):  # so a request can't name a server's files
+        task.read_rows(tmp_path / "new.csv")

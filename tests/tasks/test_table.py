@@ -148,3 +148,35 @@ def test_a_name_of_a_column_is_no_pattern(tmp_path):
     (tmp_path / "t.csv").write_text(f"^a.*$,*,k\n{rows}")
     task = table(file="t.csv", target="k", data=tmp_path, recipe_folder=tmp_path)
     assert [each["name"] for each in task.settled["features"]] == ["^a.*$", "*", "k"]
+
+
+def test_new_rows_note_values_that_the_model_does_not_know(folder):
+    task = table(file="site0.csv", target="sick", data=folder, recipe_folder=folder)
+    (folder / "new.csv").write_text("age,ward,sick\n30,A,no\n,c,\n60,,yes\n")
+    assert task.read_rows(folder / "new.csv").notes == [
+        "`age`: the training median replaces missing values in 1 of 3 rows",
+        "`ward`: unknown categories in 1 of 3 rows: `c`",
+        "no measures: only 2 of 3 rows have `sick`",
+    ]
+    assert not task.read_rows(folder / "site1.csv").notes
+    (folder / "new.csv").write_text("age,ward\n30,\n60,\n")
+    assert task.read_rows(folder / "new.csv").notes == ["`ward` is missing in all rows"]
+
+
+def test_new_rows_note_the_century_of_their_dates(tmp_path):
+    (tmp_path / "t.csv").write_text("born,y\n" + "".join(f"13.1.{40 + row},{'ab'[row % 2]}\n" for row in range(30)))
+    (tmp_path / "new.csv").write_text("born,y\n13.1.25,a\n")
+    task = table(file="t.csv", target="y", data=tmp_path, recipe_folder=tmp_path)
+    assert "years of two digits are 2025" in task.read_rows(tmp_path / "new.csv").notes[0]
+
+
+def test_categories_that_differ_only_in_capitals_are_not_lost_silently(tmp_path):
+    rows = [f"{row % 7},{('AA', 'Aa', 'aa')[row % 3]},{'ab'[row % 2]}" for row in range(30)]
+    (tmp_path / "t.csv").write_text("\n".join(["x,gene,y", *rows]))
+    settings = {"file": "t.csv", "data": tmp_path, "recipe_folder": tmp_path}
+    hint = 'if capitals count, write kind = "category" below'
+    assert any(note.startswith("`gene`") and hint in note for note in table(target="y", **settings).notes)
+    with pytest.raises(DataError, match=hint):
+        table(target="gene", **settings)
+    (tmp_path / "site.toml").write_text('[columns.gene]\nkind = "category"\n')
+    assert table(target="gene", **settings).settled["features"][-1]["categories"] == ["AA", "Aa", "aa"]

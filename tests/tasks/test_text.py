@@ -50,3 +50,9 @@ def test_texts_can_be_files(folder):
     assert task.model()(task.test.x).shape == (4, 2)
     with pytest.raises(RecipeError, match="tokens from 1"):
         text(data=folder, recipe_folder=folder, folder="files", length=0)
+
+
+def test_new_rows_without_a_text_are_noted(folder):
+    (folder / "new.csv").write_text("id,text\n1,a good day\n2,\n")
+    task = text(data=folder, recipe_folder=folder, folder="files")
+    assert task.read_rows(folder / "new.csv").notes == ["`text` is missing in 1 of 2 rows, whose classes are guesses"]

@@ -108,8 +108,8 @@ class Service:
         self.latencies.answered(place, seconds)
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
 
-    def predict_rows(self, rows: Any) -> tuple[Prediction, list[str] | None]:
-        """Return the answer for rows with values by column name, and the names of its classes, if it has some.
+    def predict_rows(self, rows: Any) -> tuple[Prediction, list[str] | None, Sequence[str]]:
+        """Return the answer for rows with values by column name, the names of its classes if it has some, and notes.
 
         Raises:
             QuorateError: as `predict`; or if the task reads no tables, or the rows don't fit its columns.
@@ -124,7 +124,8 @@ class Service:
             self.latencies.failed()
             raise
         answer = self.predict(found.x)
-        return answer, [found.classes[each] for each in answer.prediction.tolist()] if found.classes else None
+        labels = [found.classes[each] for each in answer.prediction.tolist()] if found.classes else None
+        return answer, labels, found.notes
 
     def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])

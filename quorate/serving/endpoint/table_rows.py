@@ -40,9 +40,11 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows]) -> NewRows:
         except (OverflowError, TypeError, ValueError, pl.exceptions.PolarsError) as error:
             raise DataError(f"`rows` can't be read: {str(error)[:200]}", EXAMPLE) from error
         try:
-            return read_rows(path)
+            found = read_rows(path)
         except DataError as error:
             raise DataError(error.problem.replace(str(path), "rows"), error.hint) from error
+    # Notes on the temporary file mean nothing to a client, and may name the server's files.
+    return found._replace(notes=[note for note in found.notes if not note.startswith(f"{path.name}: ")])
 
 
 def _build_column(name: str, values: list[Any]) -> pl.Series:

@@ -24,6 +24,7 @@ from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import meanings, to_write, toml_key
 from quorate.tasks.columns.spellings import find_similar, fold_spelling
+from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
 MOST_CATEGORIES = 32
@@ -104,7 +105,11 @@ def target_of(column: Column) -> Feature:
     classes = _names(as_text(column).drop_nulls())
     if not 1 < len(classes) <= MOST_CLASSES or column.kind not in ("number", "category"):
         found = f"{len(classes)} different values" if len(classes) != 1 else "the same value in all rows"
-        raise DataError(f"column `{column.name}` can't be predicted: it holds {found}", "name another `target`")
+        hint = "name another `target`"
+        if len(classes) == 1 and column.kind == "category" and column.note and not column.exact:
+            setting = to_write('kind = "category"', column.name, "site.toml")
+            found, hint = f"{found} ({column.note})", f"if capitals count, {setting}; or {hint}"
+        raise DataError(f"column `{column.name}` can't be predicted: it holds {found}", hint)
     return Feature(name=column.name, kind="category", categories=sort_classes(classes))
 
 
@@ -156,6 +161,11 @@ def list_assumptions(columns: ByName[Column], features: Sequence[Feature]) -> li
         for each in used
         if each.note and (each.kind == "category" or "two digits" in each.note)
     ]
+    names = {each.name for each in used}
+    for each in columns.values():  # such as the genotypes `AA`, `Aa` and `aa`
+        if each.name not in names and each.kind == "category" and each.note and each.values.n_unique() == 1:
+            setting = to_write('kind = "category"', each.name, "site.toml")
+            notes.append(f"`{each.name}`: {each.note}, which leaves a single value; if capitals count, {setting}")
     name, classes = features[-1].name, features[-1].categories
     if classes and (markers := [marker for marker, _ in _count_markers(used[-1].with_categories(classes))]):
         setting = to_write(f"not_missing = {json.dumps(markers[:1], ensure_ascii=False)}", name, "site.toml")
@@ -167,6 +177,27 @@ def list_assumptions(columns: ByName[Column], features: Sequence[Feature]) -> li
             "site.toml",
         )
         notes.append(f"`{name}`: `{similar[0]}` and `{similar[1]}` are two classes; if they are one, {setting}")
+    return notes
+
+
+def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list[str]:
+    """Return notes on values in new rows for which a model has no input of their own, and on guessed centuries."""
+    notes = list[str]()
+    for feature in features:
+        column = _fitting(columns, feature)
+        of_all = f"of {len(column.values):,} rows"
+        if feature.kind != "category":
+            if not feature.missing and (empty := column.values.null_count()):
+                notes.append(f"`{feature.name}`: the training median replaces missing values in {empty:,} {of_all}")
+            if "two digits" in column.note:
+                notes.append(f"`{feature.name}`: {column.note}")
+        elif column.values.null_count() == len(column.values) > 1:
+            notes.append(f"`{feature.name}` is missing in all rows")
+        elif len(feature.categories) != MOST_CATEGORIES:  # else the model was trained on others, too
+            others = as_text(column).filter(_places(column, feature) == len(feature.categories))
+            if names := _names(others.rename("name")):
+                shown = ", ".join(map(excerpt, names[:3])) + ", ..." * (len(names) > 3)
+                notes.append(f"`{feature.name}`: unknown categories in {len(others):,} {of_all}: {shown}")
     return notes
 
 

@@ -34,6 +34,7 @@ class NewRows(NamedTuple):
         classes: the labels as the training data have them, by class; None: classes are numbers.
         is_table: otherwise, a file of arrays.
         logits: the model's outputs are logits (n, classes), whose softmax is a probability.
+        notes: what was assumed or left out.
     """
 
     x: Tensor
@@ -43,6 +44,7 @@ class NewRows(NamedTuple):
     classes: Sequence[str] | None = None
     is_table: bool = True
     logits: bool = False
+    notes: Sequence[str] = ()
 
 
 def read_new_rows(path: Path, train: Data) -> NewRows:

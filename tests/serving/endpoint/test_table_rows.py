@@ -52,6 +52,7 @@ def test_rows_get_the_outputs_of_the_same_rows_in_a_file(served, tmp_path):
     answer = post(url, {"rows": rows})
     assert answer["output"] == final_model.outputs(final, x).tolist() == post(url, {"x": x.tolist()})["output"]
     assert answer["label"][::2] == ["young", "old"]
+    assert answer["notes"] == ["`age`: the training median replaces missing values in 1 of 3 rows"]
 
 
 @pytest.mark.parametrize(
