@@ -23,7 +23,7 @@ from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, build_classes, classified
 from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import divided
-from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table
+from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
@@ -136,12 +136,7 @@ def images(
 
 def _read_new_images(reader: Reader, answer: Feature, path: Path) -> NewRows:
     """Read an image, or all in a folder and below it, as the training images were read; their names are the keys."""
-    if not path.exists():
-        raise DataError(f"there is no file or folder `{path}`")
-    root = path if path.is_dir() else path.parent
-    found = sorted(path.rglob("*")) if path.is_dir() else [path]
-    names = [each.relative_to(root) for each in found if each.suffix.lower() in SUFFIXES and not each.is_dir()]
-    names = [each for each in names if not any(part.startswith(".") for part in each.parts)]
+    root, names = list_unlabelled(path, SUFFIXES)
     if not names:
         raise DataError(
             f"`{path}` holds no images, and this model reads no rows of a table",

@@ -70,6 +70,23 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
     return LabelledFiles(paths, Column("folder", "category", labels, note=note, origins=origins), [])
 
 
+def list_unlabelled(path: Path, suffixes: Sequence[str]) -> tuple[Path, list[Path]]:
+    """Return a folder and the files below it, relative to it; for a file, its folder and its name.
+
+    Raises:
+        DataError: if there is no such file or folder.
+        DataRefused: if a site's rules forbid one of the files.
+    """
+    root, found = (path, sorted(path.rglob("*"))) if path.is_dir() else (path.parent, [path])
+    names = [each.relative_to(root) for each in found if each.suffix.lower() in suffixes and not each.is_dir()]
+    names = [each for each in names if not any(part.startswith(".") for part in each.parts)]
+    if (gate := get_gate()) is not None:
+        gate.require_listing(root, [root / each for each in names], path.name)
+    if not path.exists():
+        raise DataError(f"there is no file or folder `{path}`")
+    return root, names
+
+
 def in_table(
     data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str, classes: Sequence[str] = ()
 ) -> LabelledFiles:
