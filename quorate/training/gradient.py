@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -93,6 +93,12 @@ class Objective(nn.Module):
         for module in self._with_own_train:
             module.train()  # which may put frozen parts into evaluation mode, as in the owner's own loop
         self._modes = [(module, module.training) for module in model.modules()]
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode of the model; a loss that is a module keeps its own, as in a plain loop."""
+        self.training = mode
+        self.model.train(mode)
+        return self
 
     def resume_training(self) -> None:
         """Give each module the mode that its owner gave it: frozen parts may be in evaluation mode."""

@@ -107,6 +107,8 @@ class Trial(ReductionMode):
         """The derivative of the loss by each reduction that it depends on."""
         self.whole: Site | None = None
         """The reduction that is the loss itself."""
+        self.may_branch = False
+        """Whether other targets may give further terms, as after `if mask.any():`."""
         self._origins, self._numbers = WeakIdKeyDictionary(), list[tuple[float, _From]]()
         for tensor in find_tensors(x):
             self._origins[tensor] = _Origin(_From.INPUTS)
@@ -128,6 +130,7 @@ class Trial(ReductionMode):
             return
         if function in _TO_NUMBERS and _From.SUM in values and isinstance(result, int | float):
             self._numbers.append((result, values))
+        self.may_branch |= function is Tensor.__bool__ and _From.TARGETS in values and _From.INPUTS not in values
         if function in _COUNTING:
             values |= _From.SUM
         if function in _MASKING:
@@ -139,6 +142,7 @@ class Trial(ReductionMode):
                 selected = _Origin(length=int(masks[0].sum()), selection=self._origin(masks[0]).values)
             elif function in _SELECTING or (function is torch.where and len(given) == 1):
                 selected = _Origin(length=len(tensor), selection=origins[-1].values)
+            self.may_branch |= selected.length == 0 and _From.TARGETS in selected.selection
             self._origins[tensor] = selected._replace(values=values)
 
     def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:

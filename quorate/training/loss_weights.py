@@ -12,7 +12,7 @@ of samples, nothing is counted, multiplied or sent.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from copy import copy
 from functools import cached_property
@@ -247,17 +247,30 @@ class LossWeights:
         return []
 
     def _try_with_labels(self, places: Sequence[float], saves_memory: bool) -> Trial:
-        """Return a trial that has something to learn, if one is found: without labels, a loss may take a shortcut."""
-        for attempt in range(_ATTEMPTS):
-            trial = self._try([(place + attempt * _SHIFT) % 1 for place in places], saves_memory)
-            if any(trial.slopes.values()):
+        """Return the trial with the most terms: a loss may leave out those for which a batch has no labels."""
+        best, may_branch = None, False
+        for indices in self._list_attempts(places):
+            trial = self._try(indices, saves_memory)
+            if best is None or not _count_slopes(best) or _count_slopes(trial) > _count_slopes(best):
+                best = trial
+            may_branch |= trial.may_branch
+            if _count_slopes(best) and not may_branch:
                 break
-        return trial
+        assert best is not None
+        return best
 
-    def _try(self, places: Sequence[float], saves_memory: bool) -> Trial:
-        indices = torch.tensor([int(place * len(self._data)) for place in places])
-        x, y = self._data.take(indices, Rand(0), ("trial",))
-        trial = Trial(x, y, len(places))
+    def _list_attempts(self, places: Sequence[float]) -> Iterator[list[int]]:
+        """Yield the positions of the samples of trials; the last has the extreme targets, which may be rare."""
+        for attempt in range(_ATTEMPTS):
+            indices = [int((place + attempt * _SHIFT) % 1 * len(self._data)) for place in places]
+            yield indices
+        if self._data.in_memory and not (y := self._data.y).is_complex():
+            sums = y.reshape(len(y), -1).nansum(dim=1)
+            yield [int(sums.argmin()), int(sums.argmax()), *indices[2:]]
+
+    def _try(self, indices: Sequence[int], saves_memory: bool) -> Trial:
+        x, y = self._data.take(torch.tensor(indices), Rand(0), ("trial",))
+        trial = Trial(x, y, len(indices))
         with torch.enable_grad(), saved_tensors_hooks(_keep_small, _restore) if saves_memory else nullcontext():
             self._forward(x, y, trial)
         return trial
@@ -291,6 +304,10 @@ class LossWeights:
             if entries > _READ_ENTRIES and len(found) >= _FEWEST_READ:
                 break
         return found
+
+
+def _count_slopes(trial: Trial) -> int:
+    return sum(map(bool, trial.slopes.values()))
 
 
 def _shapes(of_inputs: Any, y: Any) -> object:

@@ -20,6 +20,7 @@ from quorate.core import units
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.runs.self_check.paths import Path, list_paths, step_once
 from quorate.runs.self_check.samples import select_samples
 from quorate.runs.self_check.steps import Difference, PlainStep
@@ -128,12 +129,13 @@ def run_self_check(
         findings.samples = len(trial.samples)
         if note := getattr(trial.model, "path_note", None):
             findings.plain_model.append(note)
-        plain = trial.take_plain_step()
-    except ChangedParameter:
+        plain = trial.take_plain_step(is_first=True)
+    except (ChangedParameter, UntrainedOriginal):
         raise
     except Exception as error:  # if the task is at fault, the first step raises it again, with its place
         findings.notes.append(f"nothing was compared with plain PyTorch: {_explain(error)}")
         return Checked(recipe, findings)
+    findings.warnings += trial.warnings
     comparison = _Comparison(trial, plain, findings, may_change)
     while (avoided := comparison.run(checked, size, simulated)) is not None:
         plain_paths = (*checked.self_check.plain, avoided)
@@ -223,6 +225,14 @@ class _Comparison:
         for path, found in results:
             if found is None:
                 continue
+            if (
+                isinstance(found, Difference)
+                and not found.problem
+                and path.divides_loss
+                and self.trial.mode.has_ranking
+            ):
+                # Each half of a few samples often has half of the hardest ones, by chance.
+                found = self._one_by_one if isinstance(self._one_by_one, Difference) else found
             if isinstance(found, str):
                 self._note(f"not compared with {path.name}: {found}")
             elif not found.problem:
@@ -269,8 +279,11 @@ class _Comparison:
 
     def _is_coupled(self) -> bool:
         """Return whether the loss of the batch differs from that of its samples one by one, for the same model."""
-        path = Path("", lambda trial: step_once(trial, parts=len(trial.samples), unpacked=True))
-        return not isinstance(found := self._compare(path), Difference) or bool(found.problem)
+        return not isinstance(found := self._one_by_one, Difference) or bool(found.problem)
+
+    @cached_property
+    def _one_by_one(self) -> Difference | str | None:
+        return self._compare(Path("", lambda trial: step_once(trial, parts=len(trial.samples), unpacked=True)))
 
     def _note(self, note: str) -> None:
         self.findings.notes += [] if note in self.findings.notes else [note]

@@ -22,6 +22,9 @@ _DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", 
 _RATES = {getattr(functional, name): "p" for name in _DROPOUTS} | {functional.multi_head_attention_forward: "dropout_p"}
 """Functions with an argument `training`, and the name of their dropout rate."""
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
+_RANKING = frozenset(
+    getattr(owner, name) for owner in (torch, Tensor) for name in ("topk", "sort", "argsort", "kthvalue", "median")
+)
 
 
 class IndependentSamples(TorchFunctionMode):
@@ -34,11 +37,14 @@ class IndependentSamples(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.has_dropout = self.has_batch_norm = False
+        self.has_ranking = False
+        """Whether a vector was ranked, as the losses of samples are in hard example mining."""
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         named = dict(kwargs or {})
+        self.has_ranking |= func in _RANKING and bool(args) and args[0].dim() == 1 and args[0].is_floating_point()
         if func in _RATES or func is functional.batch_norm:
             call = inspect.signature(func).bind(*args, **named)
             call.apply_defaults()
@@ -68,13 +74,16 @@ _NO_DROPOUT = {"dropout_p": 0.0}
 
 
 @contextmanager
-def isolate(module: nn.Module, seed: int, changing: Collection[str] = ()) -> Iterator[None]:
+def isolate(
+    module: nn.Module, seed: int, changing: Collection[str] = (), *, keep_attributes: bool = False
+) -> Iterator[None]:
     """Seed the global generators, and afterwards restore them and a module's attributes, buffers and gradients.
 
     Parameters get their own memory back. Their values are not copied, unless they are named.
 
     Args:
         changing: Names of frozen parameters that the forward pass changes.
+        keep_attributes: Leave plain attributes as the forward pass has set them.
     """
     attributes = [(each, _Attributes(each)) for each in module.modules()]
     parameters = [(each, each.data, each.grad, each.requires_grad) for each in module.parameters()]
@@ -91,7 +100,7 @@ def isolate(module: nn.Module, seed: int, changing: Collection[str] = ()) -> Ite
     finally:
         global_generators.restore(generators)
         for owner, saved in attributes:
-            saved.restore(owner)
+            saved.restore(owner, keep_attributes)
         for parameter, data, gradient, is_trained in parameters:
             parameter.data, parameter.grad, parameter.requires_grad = data, gradient, is_trained
         for tensor, data, value in values:
@@ -107,9 +116,12 @@ class _Attributes:
         self._values = dict(vars(module))
         self._contents = [(each, each.copy()) for each in self._values.values() if type(each) in _CONTAINERS]
 
-    def restore(self, module: nn.Module) -> None:
+    def restore(self, module: nn.Module, only_buffers: bool = False) -> None:
         """Undo all changes, but keep what the module has cached."""
         now = vars(module)
+        if only_buffers:
+            module._buffers.update(next(content for each, content in self._contents if each is module._buffers))
+            return
         for name in now.keys() - self._values.keys():
             if not isinstance(getattr(type(module), name, None), cached_property):
                 del now[name]

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from math import isclose
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from quorate.core.layout import Layout
+from quorate.runs.self_check import hidden_state
 from quorate.runs.self_check.isolation import IndependentSamples, isolate
 from quorate.runs.self_check.steps import PlainStep, project
 from quorate.tasks import Data
@@ -58,6 +60,8 @@ class Trial:
         momentum = {} if optimizer is None or optimizer.plain else {"momentum": 0.5}  # of no effect in a first step
         self.optimizer = Optimizer("sgd", {"lr": self.lr, "weight_decay": self.decay, **momentum})
         """An optimizer that takes the same path through the code as the run's."""
+        self.warnings = list[str]()
+        """What the first plain step has shown about state that is not the model's."""
 
     @property
     def model(self) -> nn.Module:
@@ -114,13 +118,15 @@ class Trial:
             prepared.gradient.loss_weights = self._loss_weights
         return prepared
 
-    def take_plain_step(self, seed: int = 0, *, perturbed: bool = False) -> PlainStep:
+    def take_plain_step(self, seed: int = 0, *, perturbed: bool = False, is_first: bool = False) -> PlainStep:
         """Compute `loss(model(x), y).backward()` on the whole batch.
 
         Args:
             perturbed: Add errors of the size of rounding to the output of each layer.
+            is_first: Also look for parameters and state that are not the model's, and set `warnings`.
 
         Raises:
+            UntrainedOriginal: If the loss depends on the module of which the model is a copy.
             ChangedParameter: If the forward pass changes a parameter that the run takes for a constant.
         """
         layout, initial = self.training.layout, self.training.initial()
@@ -138,8 +144,12 @@ class Trial:
             own = {name: each.data for name, each in trained.items() if name in views}
             try:
                 objective = Objective(self.model, self.task.loss, self.task.l2, self.task.distance_correlation)
+                attributes = hidden_state.read_attributes(objective)
                 loss = objective(*self.samples.take(self.batch.indices, self.rand))
                 require_finite(loss.item())
+                if is_first:
+                    self.warnings = hidden_state.check_parameters(loss, objective, self.task.model)
+                kept = hidden_state.find_changed(attributes, objective) if is_first else []
                 loss.backward()
             finally:
                 for name, data in own.items():  # `Embedding(max_norm=...)` writes to its weights
@@ -157,7 +167,18 @@ class Trial:
             )
         dtypes = {each.dtype for each in named.values() if each.is_floating_point() or each.is_complex()}
         epsilon = max(torch.finfo(each).eps for each in dtypes)
+        if kept and self._has_memory():
+            self.warnings.append(hidden_state.describe_state(kept))
         return PlainStep(loss.item(), before, gradients, self.lr, self.decay, epsilon)
+
+    def _has_memory(self) -> bool:
+        """Return whether a second forward pass gives another loss, with the same buffers and random numbers."""
+        losses, named = list[float](), dict(self._objective.named_parameters())
+        with self.isolate(unpacked=True), torch.no_grad(), suppress(Exception), UndoneWrites(named):
+            for _ in range(2):
+                with isolate(self._objective, 0, self._state, keep_attributes=True):
+                    losses.append(self._objective(*self.samples.take(self.batch.indices, self.rand)).item())
+        return len(losses) == 2 and not isclose(*losses, rel_tol=1e-5)
 
 
 def _perturb(generator: torch.Generator, layer: nn.Module, inputs: Any, output: Any) -> Any:

@@ -16,6 +16,7 @@ from quorate.runs import forecast
 from quorate.runs.recipe.given import recipe_of
 from quorate.runs.report import additions, run_record
 from quorate.runs.self_check import SelfCheckError, run_self_check
+from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.tasks import Data, Task
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -233,3 +234,115 @@ def test_batches_that_are_augmented_and_padded_are_compared(is_time_first):
 def test_a_model_that_fails_is_left_to_the_first_step():
     findings = check(make_task(lambda: nn.Linear(5, 3))).findings
     assert findings.notes[0].startswith("nothing was compared with plain PyTorch: RuntimeError")
+
+
+def test_hard_example_mining_is_named_although_the_halves_agree_by_chance():
+    def mine(output, y):
+        losses = (output[:, 0] - 10 * y) ** 2
+        return losses.topk(max(1, len(y) // 2)).values.mean()
+
+    data = Data(X[:8], torch.tensor([-9.0, -8, -2, -1, 1, 2, 8, 9]))
+    (warning,) = check(make_task(loss=mine, data=data), 2).findings.warnings
+    assert "each worker computes the loss of its own samples" in warning
+
+
+SCRIPT = """
+import torch
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last = nn.Linear(6, 6), nn.Linear(6, 3)
+        self.apply_first = {first}
+
+    def forward(self, x):
+        return self.last(self.apply_first(x))
+
+torch.manual_seed(0)
+model = Net()
+train_data = test_data = torch.randn(8, 6), torch.arange(8) % 3
+
+def loss(output, y):
+    return nn.functional.cross_entropy(output, y) + {penalty}
+"""
+
+
+@pytest.mark.parametrize(
+    ("first", "penalty"), [("self.first", "model.first.weight.abs().sum()"), ("lambda x: self.first(x)", "0")]
+)
+def test_a_loss_that_depends_on_the_original_of_a_copied_module_is_refused(tmp_path, first, penalty):
+    script = tmp_path / f"script_{len(first)}.py"
+    script.write_text(SCRIPT.format(first=first, penalty=penalty))
+    with pytest.raises(UntrainedOriginal, match=r"`first\.weight` of the original"):
+        check(make_tables(task={"name": "script", "file": str(script), "loss": "loss"}))
+
+
+class Perceptual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(2)
+        self.features = nn.Linear(3, 3)
+
+    def forward(self, output, y):
+        return functional.cross_entropy(self.features(output), y)
+
+
+def test_parameters_that_are_not_the_models_are_named_unless_they_are_frozen():
+    loss = Perceptual()
+    (warning,) = check(make_task(loss=loss)).findings.warnings
+    assert "the loss has the parameter `features.weight`" in warning
+    (warning,) = check(make_task(loss=loss.forward)).findings.warnings
+    assert "not among `model.parameters()`, and is not trained" in warning
+    assert not check(make_task(loss=loss.requires_grad_(False))).findings.warnings
+
+
+@pytest.mark.parametrize("kind", ["counter", "hidden", "statistics"])
+def test_an_attribute_is_named_if_the_next_loss_depends_on_it(kind):
+    class Stateful(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.mlp, self.state = make_mlp(), None if kind == "hidden" else 0
+            self.register_buffer("scale", torch.ones(()))
+
+        def forward(self, x):
+            self.scale = self.scale * 0.9
+            output = self.mlp(x) * self.scale
+            if kind == "hidden":
+                output = output if self.state is None else output + self.state
+                self.state = output.detach().mean(0)
+                return output
+            self.state += 1
+            return output * self.state if kind == "counter" else output
+
+    warnings = check(make_task(Stateful)).findings.warnings
+    assert ["changes `state`, and the next loss depends" in each for each in warnings] == [True] * (
+        kind != "statistics"
+    )
+
+
+@pytest.mark.parametrize("has_label", [lambda mask: mask.any(), lambda mask: len(mask.nonzero())])
+@pytest.mark.parametrize(("workers", "accumulate"), [(1, 4), (2, 1)])
+def test_a_term_for_rare_labels_has_its_own_normalizer(tmp_path, has_label, workers, accumulate):
+    y = Y.clamp(max=1).index_fill(0, torch.tensor([1, 2, 3]), 2)
+
+    def loss(output, y):
+        value, mask = functional.cross_entropy(output, y), y == 2
+        return value + (output[mask] - 1).square().mean() if has_label(mask) else value
+
+    tables = make_tables(training={"accumulate": accumulate})
+    run = quorate.run(make_task(loss=loss, data=Data(X, y)), simulate=workers, out=tmp_path / "run", **tables)
+    model = make_mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        loss(model(X), y).backward()
+        optimizer.step()
+    torch.testing.assert_close(run.model.state_dict(), model.state_dict())
+
+
+def test_an_evaluation_leaves_the_mode_of_a_loss_alone():
+    loss = Perceptual().requires_grad_(False)
+    training = recipe_of(make_task(loss=loss), make_tables()).training(1, None)
+    training.evaluate(training.initial())
+    assert loss.training
