@@ -50,7 +50,7 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
             problems[name] = _describe(error)
             continue
         try:
-            values[name] = float(found)
+            values[name] = float(found.detach() if isinstance(found, Tensor) else found)
         except (TypeError, ValueError, RuntimeError):
             what = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, Tensor) else repr(found)[:40]
             problems[name] = f"it must return one number, but returned {what}"

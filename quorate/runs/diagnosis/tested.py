@@ -78,12 +78,15 @@ class Tested:
         if self.training.task.guess is not None:
             return self.training.measure_outputs(self.training.task.guess(self.x), self.y.cpu())[0]
         one, task = self.first(), self.training.task
-        outputs = logits(one.outputs(self.training.initial()))
+        returned = one.outputs(self.training.initial())
+        outputs = logits(returned)
         metric = task.metrics.get("accuracy")
         if metric is accuracy and one.y.dim() > 1 and outputs.numel() != one.y.numel():
             metric = Accuracy(ignored=IGNORED)
         if isinstance(metric, Accuracy):
             return {"accuracy": one._guess_accuracy(metric)}
+        if isinstance(returned, tuple):  # the loss would take rows of the guess for the model's several outputs
+            return {}
         is_small = len(task.test) * outputs[0].numel() <= _MOST_OUTPUTS
         y = task.test.y if is_small and (task.test.in_memory or one.y.dim() == 1) else self.y
         if y.shape[1:] != one.y.shape[1:]:  # the sample's outputs don't show the shape of those of others

@@ -225,12 +225,7 @@ class _Comparison:
         for path, found in results:
             if found is None:
                 continue
-            if (
-                isinstance(found, Difference)
-                and not found.problem
-                and path.divides_loss
-                and self.trial.mode.has_ranking
-            ):
+            if isinstance(found, Difference) and not found.problem and path.parts > 1 and self.trial.mode.has_ranking:
                 # Each half of a few samples often has half of the hardest ones, by chance.
                 found = self._one_by_one if isinstance(self._one_by_one, Difference) else found
             if isinstance(found, str):
@@ -258,7 +253,7 @@ class _Comparison:
         return None
 
     def _accept_or_refuse(self, path: Path, found: Difference) -> None:
-        is_coupled = path.is_split and (path.always_coupled or self._is_coupled())
+        is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
         if is_coupled and path.coupled:
             warning = f"{_differs(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}"
             self.findings.warnings += [] if warning in self.findings.warnings else [warning]
@@ -277,13 +272,20 @@ class _Comparison:
         """What errors of the size of rounding do to the plain step; with huge attention scores, that is much."""
         return self.plain.compare(self.trial.take_plain_step(perturbed=True).as_step())
 
-    def _is_coupled(self) -> bool:
-        """Return whether the loss of the batch differs from that of its samples one by one, for the same model."""
-        return not isinstance(found := self._one_by_one, Difference) or bool(found.problem)
+    def _is_coupled(self, path: Path) -> bool:
+        """Return whether the loss of the batch differs from that of its single samples, or of a path's parts."""
+        if not isinstance(found := self._one_by_one, Difference) or found.problem:
+            return True
+        return (
+            path.parts > 1 and isinstance(found := self._compare_parts(path.parts), Difference) and bool(found.problem)
+        )
+
+    def _compare_parts(self, parts: int) -> Difference | str | None:
+        return self._compare(Path("", lambda trial: step_once(trial, parts=parts, unpacked=True)))
 
     @cached_property
     def _one_by_one(self) -> Difference | str | None:
-        return self._compare(Path("", lambda trial: step_once(trial, parts=len(trial.samples), unpacked=True)))
+        return self._compare_parts(len(self.trial.samples))
 
     def _note(self, note: str) -> None:
         self.findings.notes += [] if note in self.findings.notes else [note]

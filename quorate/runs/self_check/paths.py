@@ -34,7 +34,7 @@ class Path:
         take_step: Returns the step; None if the run will not take this path after all.
         plain: The entry of `plain` in [self_check] that avoids it; "" if there is none.
         is_split: Whether it computes parts of the batch by themselves, and so draws other random numbers.
-        divides_loss: Whether it computes the loss of parts of the batch by themselves.
+        parts: The number of parts of the batch for each of which it computes the loss.
         is_included: Whether a later path includes it. It is then computed only to find the cause of a difference.
         coupled: What the run trains if the loss is no mean over samples; "" if such a loss is refused.
         always_coupled: Whether any difference is put down to the loss, which this path defines in its own way.
@@ -45,7 +45,7 @@ class Path:
     take_step: Callable[[Trial], Step | None]
     plain: str = ""
     is_split: bool = True
-    divides_loss: bool = False
+    parts: int = 1
     is_included: bool = False
     coupled: str = ""
     always_coupled: bool = False
@@ -61,19 +61,24 @@ def list_paths(recipe: Recipe, size: int, trial: Trial, simulated: bool) -> list
     if hasattr(trial.model, "forward_plain"):
         paths.append(Path("packed texts", one, "packing"))
     if parts > 1:
-        paths.append(Path("gradient accumulation", partial(one, parts=parts), "accumulation", divides_loss=True))
+        paths.append(Path("gradient accumulation", partial(one, parts=parts), "accumulation", parts=parts))
     if (setup := plan.plain_step) is not None and (setup.ranks > 1 or plan.divided):
         step = partial(step_program, recipe=recipe, size=size)
         if plan.divided:
             paths.clear()  # such a run has no flat tensor of the whole model
         if setup.parts > 1:
             paths.append(
-                Path(f"the divided model of {name}", step, divides_loss=True, hint="micro_batches = 1 in [program]")
+                Path(
+                    f"the divided model of {name}",
+                    step,
+                    parts=setup.trainers * setup.parts,
+                    hint="micro_batches = 1 in [program]",
+                )
             )
         else:
             coupled = "each worker computes the loss of its own samples, as in DistributedDataParallel"
             what = "divided model" if plan.divided or setup.ranks > setup.trainers else "workers"
-            paths.append(Path(f"the {what} of {name}", step, divides_loss=setup.trainers > 1, coupled=coupled))
+            paths.append(Path(f"the {what} of {name}", step, parts=setup.trainers, coupled=coupled))
     has_room = setup is None or parts == 1 or len(trial.samples) >= 2 * setup.trainers  # for parts on each worker
     paths = [replace(each, is_included=has_room and each is not paths[-1]) for each in paths]
     if recipe.privacy.example_clip_norm is not None:

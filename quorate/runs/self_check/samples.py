@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -85,10 +86,15 @@ def _vary(targets: Tensor, count: int) -> Tensor:
     values = sorted(by_sum)
     groups = [by_sum[values[each]] for each in _spread(torch.arange(len(values)), count).tolist()]
     in_turn = [group[turn] for turn in range(count) for group in groups if turn < len(group)]
-    chosen = sorted(in_turn[:count], key=lambda position: sums[position])
+    chosen, frequencies = in_turn[:count], Counter(sums[position] for position in in_turn[:count])
+    if rows.shape[1] == 1 and 2 < count < len(in_turn) and len(set(frequencies.values())) == 1:
+        # Equally frequent classes would hide weights that are computed from the batch.
+        chosen[count - (len(groups) + 1) // 2] = in_turn[count]
+    chosen.sort(key=lambda position: sums[position])
     if count >= 6:  # a loss of pairs needs two classes in each half
         half = count // 2
-        chosen[half - 1], chosen[half] = chosen[half], chosen[half - 1]
+        other = next((each for each in range(half, count) if sums[chosen[each]] != sums[chosen[0]]), half)
+        chosen[half - 1], chosen[other] = chosen[other], chosen[half - 1]
     return torch.tensor(chosen)
 
 

@@ -172,11 +172,11 @@ class Trial:
         return PlainStep(loss.item(), before, gradients, self.lr, self.decay, epsilon)
 
     def _has_memory(self) -> bool:
-        """Return whether a second forward pass gives another loss, with the same buffers and random numbers."""
+        """Return whether a second forward pass gives another loss, with the same tensors and random numbers."""
         losses, named = list[float](), dict(self._objective.named_parameters())
-        with self.isolate(unpacked=True), torch.no_grad(), suppress(Exception), UndoneWrites(named):
+        with self.isolate(unpacked=True), torch.no_grad(), suppress(Exception):
             for _ in range(2):
-                with isolate(self._objective, 0, self._state, keep_attributes=True):
+                with isolate(self._objective, 0, self._state, keep_attributes=True), UndoneWrites(named):
                     losses.append(self._objective(*self.samples.take(self.batch.indices, self.rand)).item())
         return len(losses) == 2 and not isclose(*losses, rel_tol=1e-5)
 

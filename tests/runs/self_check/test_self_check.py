@@ -346,3 +346,45 @@ def test_an_evaluation_leaves_the_mode_of_a_loss_alone():
     training = recipe_of(make_task(loss=loss), make_tables()).training(1, None)
     training.evaluate(training.initial())
     assert loss.training
+
+
+@pytest.mark.parametrize("classes", [2, 4])
+@pytest.mark.parametrize(("workers", "accumulate"), [(1, 4), (2, 1)])
+def test_a_loss_that_balances_the_classes_of_its_batch_is_named_and_not_refused(classes, workers, accumulate):
+    def loss(output, y):
+        return torch.stack([(output[y == each] - each).square().mean() for each in y.unique()]).mean()
+
+    task = make_task(loss=loss, data=Data(X, torch.arange(16) % classes))
+    (warning,) = check(task, workers, training={"accumulate": accumulate}).findings.warnings
+    assert "the loss is no mean over the samples" in warning
+
+
+def test_an_initialisation_by_the_first_batch_is_named():
+    class Centered(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.mlp, self.shift, self.is_ready = make_mlp(), nn.Parameter(torch.zeros(6)), False
+
+        def forward(self, x):
+            if not self.is_ready:
+                self.shift.data.copy_(x.mean(0))
+                self.is_ready = True
+            return self.mlp(x - self.shift)
+
+    assert "changes `is_ready`" in check(make_task(Centered)).findings.warnings[0]
+
+
+def test_the_loss_receives_all_outputs_of_a_model_in_every_call(tmp_path):
+    def make_model():
+        model = make_mlp()
+        model.register_forward_hook(lambda module, inputs, output: (output, 2 * output))
+        return model
+
+    kinds = set()
+
+    def loss(output, y):
+        kinds.add(type(output))
+        return functional.cross_entropy(output[0], y)
+
+    quorate.run(make_task(make_model, loss), simulate=1, out=tmp_path / "run", **make_tables())
+    assert kinds == {tuple}
