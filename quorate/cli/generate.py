@@ -60,7 +60,8 @@ def generate(
         else:
             tokens = model.tokens.question([Message("user", prompt)]) if chat else model.tokens.encode(prompt)
             if len(tokens) >= model.context:
-                err_console.print(f"the model sees only the last of {len(tokens):,} tokens", markup=False)
+                limit = f"it takes {model.context:,} at once, with those that it writes"
+                err_console.print(f"the model sees only the last of the {len(tokens):,} tokens: {limit}", markup=False)
             pieces = text_after(model, tokens, sampling)
         if not as_json and not chat:
             print(prompt, end="", flush=True)

@@ -15,7 +15,7 @@ from quorate.tasks.language.chat_template import count_shared
 from quorate.tasks.language.documents import Document
 from quorate.tasks.language.formats import Chat, Completion, Tokenized
 from quorate.tasks.language.long_texts import WINDOW
-from quorate.tasks.language.messages import ANSWERS, REASONING, Message, UnsupportedChat
+from quorate.tasks.language.messages import ANSWERS, REASONING, ROLES, Message, UnsupportedChat
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.language.tokens import Tokens
 from quorate.tasks.readers.texts import decode_in_pieces
@@ -203,6 +203,8 @@ class Encoder:
             found.append(message._replace(learnt=False))
         for remark in dict.fromkeys(remarks):
             self._remarks.add(remark, where)
+        if other := next((each.role for each in messages if each.role not in ROLES), None):
+            self._remarks.add("{} chats have an unknown role, whose messages are not learnt", where, f"`{other}`")
         if not any(each.learnt for each in found):
             raise UnsupportedChat(f"they have no answer to learn, which is a message of `{ANSWERS}` after a question")
         return found

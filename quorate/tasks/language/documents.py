@@ -19,7 +19,16 @@ from quorate.tasks.columns.site_files import TABLE_SUFFIXES
 from quorate.tasks.columns.tables import files_of, find_mapping, read_rows
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.data_gate.records import require_allowed_keys, require_allowed_names
-from quorate.tasks.language.formats import KNOWN_FIELDS, TEXT, Chat, Content, Layout, Selection, read_content
+from quorate.tasks.language.formats import (
+    KNOWN_FIELDS,
+    TEXT,
+    Chat,
+    Content,
+    Layout,
+    Selection,
+    list_unread,
+    read_content,
+)
 from quorate.tasks.language.messages import MESSAGES as MESSAGES
 from quorate.tasks.language.messages import Message as Message
 from quorate.tasks.language.messages import UnsupportedChat, parse_nested
@@ -31,6 +40,7 @@ from quorate.tasks.readers.texts import decode_in_pieces, read_utf8
 
 _LONG = 1 << 20  # bytes of a text that stays UTF-8
 _EMPTY = "left out {} empty documents"
+_RECORD = re.compile(rb'\s*\[?\s*\{\s*"(%b)"\s*:' % "|".join(KNOWN_FIELDS).encode())
 _SHARD = re.compile(r"data-\d+-of-(\d+)\.arrow")
 
 
@@ -118,7 +128,11 @@ def _expand(folder: Path, name: str) -> list[str]:
 
 
 def _read_text_file(path: Path, name: str, separator: str, remarks: Remarks) -> Iterator[Document]:
-    gate, text, between = get_gate(), read_utf8(path), separator.encode(errors="replace")
+    gate, (text, guess), between = get_gate(), read_utf8(path), separator.encode(errors="replace")
+    if guess:
+        remarks.add(f"read {{}} files {guess}", f"`{name}`")
+    if _RECORD.match(text):
+        remarks.add("{} files begin like JSON, but are learnt as plain text; name them .jsonl for records", f"`{name}`")
     # A recipe chooses the separator, so all parts of a file count as one person's.
     (origin,) = _list_origins(None if gate is None else gate.number_files([path]), 1)
     owner, start, number = str(path.parent), 0, 0
@@ -231,6 +245,8 @@ class _RecordFile:
             elif layout.format == "completion" and self._loses_blanks:
                 self._remarks.add("of {} completions, a leading blank is kept only if the cell has quotation marks")
         self._remarks.add(f"read {{}} records as {layout}" if contents else _EMPTY)
+        for remark in list_unread(layout, fields, contents[0]) if contents else ():
+            self._remarks.add(remark, where)
         owner = fields.get(self._owner)
         whose = self._whose if not self._owner else "" if owner is None else str(owner)
         yield from (Document(each, whose, record.origin, where) for each in contents)

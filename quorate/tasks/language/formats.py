@@ -191,6 +191,26 @@ def read_content(layout: Layout, fields: Mapping[str, Any], where: str) -> list[
     return [Chat(messages, _read_tools(fields, where), options)] if messages else []
 
 
+def list_unread(layout: Layout, fields: Mapping[str, Any], content: Content) -> list[str]:
+    """Return a sentence for `Remarks` about each field of a record that seems to matter, and is not read."""
+    if not isinstance(content, Chat | Completion):
+        return []
+    is_pair = len(layout.fields) == 2 and layout.format != "alpaca"
+    names = ["instruction", "input", "context", "history"] if is_pair else []
+    if isinstance(content, Completion):
+        names += ["system", "system_prompt", "tools"]
+    elif content.messages[0].role != "system":
+        names.append("system_prompt")
+    found = [
+        f"{{}} records have `{name}`, which this format does not read, so the model does not see it"
+        for name in names
+        if name not in layout.fields and fields.get(name)
+    ]
+    if is_pair and fields.get("label") is False:  # as in TRL's data for KTO
+        found.append("{} records have `label` false, and are learnt like the others; remove those that are bad answers")
+    return found
+
+
 def _read_text(fields: Mapping[str, Any], name: str, where: str) -> str:
     value = fields[name]
     if isinstance(value, bool) or not isinstance(value, str | int | float):

@@ -17,6 +17,8 @@ ANSWERS = "assistant"
 """The role whose messages a model learns."""
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """The keys under which an answer may have its reasoning."""
+ROLES = ("system", "developer", "user", ANSWERS, "tool")
+"""The roles of OpenAI's API and of `transformers`; a chat template may know others."""
 SAVE_NESTED = "write lists as JSON, or save the data as JSON lines or Parquet"
 
 _EXAMPLE = '[{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]'
@@ -24,7 +26,7 @@ _ROLES = {
     "human": "user",
     **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "ai", "bing", "bard", "function_call"), ANSWERS),
     **dict.fromkeys(("observation", "function_response", "function"), "tool"),
-    **{role: role for role in ("system", "developer", "user", ANSWERS, "tool")},
+    **{role: role for role in ROLES},
 }
 _PRINTED = re.compile(r"\[\{'(role|from|content)': .*\}\n \{'(role|from|content)': ")  # by NumPy, without commas
 _WEIGHTS = ("weight", "train", "training")  # of OpenAI, and of Axolotl

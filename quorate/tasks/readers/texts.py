@@ -6,6 +6,7 @@ import codecs
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from quorate.core import limits
 from quorate.core.errors import DataError
@@ -21,10 +22,21 @@ def read_text(path: Path) -> str:
     Raises:
         DataError: if it can't be read, is no text, or has more than `LIMIT` bytes.
     """
-    return read_utf8(path).decode()
+    return read_utf8(path).content.decode()
 
 
-def read_utf8(path: Path) -> bytes:
+class Utf8Text(NamedTuple):
+    """The text of a file as UTF-8.
+
+    Args:
+        guess: how the file was read, for a note, if it is not valid Unicode; else "".
+    """
+
+    content: bytes
+    guess: str
+
+
+def read_utf8(path: Path) -> Utf8Text:
     """Return what `read_text` does, as UTF-8. A string with one emoji takes four bytes for each of its characters."""
     with open_file(path) as file:
         if os.fstat(file.fileno()).st_size > LIMIT:
@@ -32,18 +44,32 @@ def read_utf8(path: Path) -> bytes:
         limits.require_memory(f"`{path}`", 2 * os.fstat(file.fileno()).st_size)
         raw = file.read()
     refuse_other_formats(path, raw[:64])
+    encoding, guess = encoding_of(raw[:4]), ""
     try:
-        text = _recode(raw, encoding_of(raw[:4]))
+        text = _recode(raw, encoding)
     except UnicodeDecodeError:
-        text = _recode(raw, "cp1252", "replace")
+        if encoding != "utf-8-sig" or _is_mostly_utf8(raw):
+            guess = "with U+FFFD in place of damaged characters"
+        else:
+            encoding, guess = "cp1252", "as Windows-1252, as they are not UTF-8; if that is wrong, save them as UTF-8"
+        text = _recode(raw, encoding, "replace")
     del raw
     if b"\0" in text:  # of a binary format, which may hold a table
         require_all_columns(path)
-    return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    return Utf8Text(text.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), guess)
+
+
+def _is_mostly_utf8(raw: bytes) -> bool:
+    """Return whether more of the characters beyond ASCII are valid UTF-8 than not, as in a file that was cut off."""
+    beyond = damaged = 0
+    for piece in decode_in_pieces(raw, errors="replace"):
+        beyond += len(piece) - len(piece.encode("ascii", "ignore"))
+        damaged += piece.count("\ufffd")
+    return beyond > 2 * damaged
 
 
 def _recode(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
-    if encoding != "utf-8-sig":
+    if encoding != "utf-8-sig" or errors != "strict":
         return b"".join(each.encode() for each in decode_in_pieces(raw, encoding, errors))
     for _ in decode_in_pieces(raw):  # raises unless it is UTF-8
         pass

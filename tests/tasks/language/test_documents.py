@@ -222,3 +222,43 @@ def test_the_loss_is_the_mean_over_the_learnt_tokens_of_a_batch():
     assert module.loss(surprise, y * 0) == 0
     full = torch.ones(3, 5) * (1 / 5)
     assert module.loss(surprise, full) == (surprise * full).sum() / 3
+
+
+RUSSIAN = "Привет мир"
+
+
+@pytest.mark.parametrize(
+    ("raw", "text", "note"),
+    [
+        (RUSSIAN.encode()[:-1], RUSSIAN[:-1] + "\ufffd", "damaged"),
+        (RUSSIAN.encode("utf-8-sig") + b"\xff!", RUSSIAN + "\ufffd!", "damaged"),
+        (RUSSIAN.encode("utf-16")[:-1], RUSSIAN[:-1] + "\ufffd", "damaged"),
+        ("Grüße, „Fuß“".encode("cp1252"), "Grüße, „Fuß“", "Windows-1252"),  # the last two bytes are valid UTF-8
+        (RUSSIAN.encode("cp1251"), "Ïðèâåò ìèð", "Windows-1252"),
+        (b'{"text": "a"}', '{"text": "a"}', "learnt as plain text"),
+    ],
+)
+def test_a_plain_file_that_may_be_misread_has_a_note(tmp_path, raw, text, note):
+    (tmp_path / "a.txt").write_bytes(raw)
+    (found,), (said,) = documents.read_documents(tmp_path, "a.txt", "text", "")
+    assert found.content == text
+    assert note in said
+    assert "`a.txt`" in said
+
+
+@pytest.mark.parametrize(
+    ("record", "note"),
+    [
+        ({"system": "Be brief", "prompt": "a", "completion": "b"}, "have `system`"),
+        ({"prompt": "Translate", "input": "cat", "completion": "Katze"}, "have `input`"),
+        ({"system_prompt": "Be brief", "conversations": SHARED}, "have `system_prompt`"),
+        ({"prompt": "a", "completion": "b", "label": False}, "have `label` false"),
+        ({"messages": [USER, ANSWER | {"role": "asistant"}, USER, ANSWER]}, "line 1: `asistant`"),
+        ({"system": "Be brief", "prompt": [USER], "completion": [ANSWER], "input": ""}, None),
+        ({"system": "Be brief", "instruction": "a", "input": "b", "output": "c"}, None),
+        ({"instruction": "Hi", "messages": [USER, ANSWER]}, None),
+    ],
+)
+def test_what_a_format_does_not_read_has_a_note(tmp_path, record, note):
+    notes = preview_file(save(tmp_path / "a.jsonl", [record]), Selection(), "", Bytes(), 64, 1).notes
+    assert [note in each for each in notes[1:]] == ([] if note is None else [True])
