@@ -515,16 +515,19 @@ def _observe(
             buffer.copy_(value)
 
 
-def changing_buffers(objective: Objective, data: Data, rand: Rand) -> frozenset[str]:
+def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens: bool = False) -> frozenset[str]:
     """Return the names of the buffers and frozen parameters that a forward pass in training mode changes.
 
     The module stays as it is.
+
+    Args:
+        has_tokens: whether a sample is a sequence of tokens, so that two are enough, and more take much memory.
     """
     has_buffers = any(True for _ in objective.buffers())
     if not has_buffers and not frozen_parameters(objective):
         return frozenset()
     # If the pass fails, the error is raised again by the first gradient, with its place.
-    return _trial_pass(objective, data, rand, _TRIAL if has_buffers else 2) or frozenset()
+    return _trial_pass(objective, data, rand, _TRIAL if has_buffers and not has_tokens else 2) or frozenset()
 
 
 def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:

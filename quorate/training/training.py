@@ -127,7 +127,7 @@ class Training:
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that training changes."""
-        return changing_buffers(objective, self.train, self.rand.fold("buffers"))
+        return changing_buffers(objective, self.train, self.rand.fold("buffers"), has_tokens=bool(self.task.tokens))
 
     def _buffer_factor(self, batch: Batch) -> float:
         """Return the factor of the changes of buffers, so that their weighted mean follows the task's rule."""
