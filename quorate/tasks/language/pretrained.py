@@ -80,6 +80,8 @@ class PretrainedModel(LanguageModel):
             model, checkpoint = (
                 load_whole(transformers, name) if held is None else (load(transformers, name, held), None)
             )
+        if checkpoint is not None and lora is None:  # with `lora`, a run of version 0.3 may still generate
+            _refuse_adapters(name, checkpoint)
         config = model.config.get_text_config()
         context = _find_context(model)
         if length > context:
@@ -239,12 +241,23 @@ def _find_context(model: Any) -> int:
     return context
 
 
+def _refuse_adapters(name: str, checkpoint: Checkpoint) -> None:
+    """Refuse to train a model whose files hold adapters: they are frozen, and new ones would replace them."""
+    if checkpoint.adapted:
+        raise RecipeError(
+            f"`{name}` holds adapters for `{checkpoint.adapted}`, and a training would not begin with them",
+            'to go on with those of a run, name its base model as `model`, and write weights = "RUN" in [task];'
+            " or merge them by `merge_and_unload()` of peft, and save that model to a new folder",
+        )
+
+
 def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool) -> None:
     """Warn if the model that is trained is not the one in its files.
 
     Raises:
-        RecipeError: if weights are missing that would stay random.
+        RecipeError: if weights are missing that would stay random, or the files hold adapters.
     """
+    _refuse_adapters(name, checkpoint)
     if checkpoint.has_encoder:
         text = f"`{name}` is an encoder-decoder, of which only the decoder is loaded and trained, without the encoder"
         warnings.warn(QuorateWarning(text), stacklevel=2)

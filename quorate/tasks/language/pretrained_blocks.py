@@ -194,22 +194,25 @@ class Checkpoint(NamedTuple):
         dtypes: of its parameters and buffers, by name.
         missing: the names of the weights that they lack, which are random.
         has_encoder: whether the model is the decoder of an encoder-decoder.
+        adapted: the name of the base model, if they hold adapters of `peft` for it; else "".
     """
 
     dtypes: dict[str, torch.dtype]
     missing: list[str]
     has_encoder: bool
+    adapted: str
 
 
 def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     """Return a causal model in float32, and what its files hold."""
     model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
-    has_encoder = getattr(
+    adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
+    has_encoder = not adapted and getattr(
         transformers.AutoConfig.from_pretrained(name, **options_of(name)), "is_encoder_decoder", False
     )
     dtypes = {key: each.dtype for key, each in model.state_dict().items()}
     missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
-    return model.float(), Checkpoint(dtypes, missing, has_encoder)
+    return model.float(), Checkpoint(dtypes, missing, has_encoder, adapted)
 
 
 def load(transformers: Any, name: str, held: Held | None) -> Any:

@@ -61,3 +61,26 @@ def test_layers_without_the_name_of_a_target_are_refused_with_the_names_that_fit
 def test_sequences_longer_than_the_model_sees_are_refused(tmp_path):
     with pytest.raises(RecipeError, match="sees 64 tokens"):
         PretrainedModel(str(tiny(tmp_path)), 100, None)
+
+
+@pytest.mark.integration
+def test_a_folder_of_adapters_is_not_trained_but_still_writes(tmp_path):
+    PretrainedModel(str(tiny(tmp_path / "base")), 16, Lora(r=2)).save_pretrained(tmp_path / "adapters")
+    name, refusal = str(tmp_path / "adapters"), "holds adapters for `.*base`"
+    with pytest.raises(RecipeError, match=refusal):
+        PretrainedModel(name, 16, None)
+    model = PretrainedModel(name, 16, Lora(r=2)).eval()  # as a run of version 0.3 loads it
+    assert model.compute(torch.tensor([5, 6, 7]), [Part(Cache(), 0, 3)]).isfinite().all()
+    with pytest.raises(RecipeError, match=refusal):
+        model(torch.tensor([[-6, 6, 7]]))
+
+
+@pytest.mark.integration
+def test_a_run_begins_without_a_pass_over_many_sequences(tmp_path, monkeypatch):
+    sizes, forward = [], PretrainedModel.forward
+    monkeypatch.setattr(PretrainedModel, "forward", lambda model, x: sizes.append(len(x)) or forward(model, x))
+    (tmp_path / "a.txt").write_text("the quick brown fox " * 40)
+    model = str(tiny(tmp_path / "model", "llama"))  # it has buffers
+    task = {"name": "language_model", "file": "a.txt", "length": 4, "model": model, "test": 0.01}
+    quorate.run(RECIPE | {"task": task, "workers": 1}, data=tmp_path, out=tmp_path / "run")
+    assert sizes[0] == 2
