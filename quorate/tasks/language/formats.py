@@ -232,7 +232,7 @@ def _read_alpaca(fields: Mapping[str, Any], output: str, where: str) -> list[Mes
 
 def _read_tools(fields: Mapping[str, Any], where: str) -> list[Mapping[str, Any]]:
     given = parse_nested(fields.get("tools") or fields.get("functions")) or []
-    tools = [parse_nested(each) for each in given] if isinstance(given, list) else [None]
+    tools: list[Any] = [parse_nested(each) for each in given] if isinstance(given, list) else [None]
     if not all(isinstance(each, Mapping) for each in tools):
         example = '"tools": [{"type": "function", "function": {"name": "weather", "parameters": {}}}]'
         raise DataError(f"{where}: `tools` is no list of JSON schemas", example)

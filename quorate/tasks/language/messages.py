@@ -128,8 +128,8 @@ def _read_call(given: Any, where: str) -> dict[str, Any]:
     """Return a call of a tool in the form of `transformers`, in which `function` holds name and arguments."""
     call = parse_nested(given)
     if isinstance(call, Mapping) and "function" not in call:
-        function = {key: value for key, value in call.items() if key not in ("id", "type")}
-        call = {"type": "function", "function": function} | ({"id": call["id"]} if "id" in call else {})
+        named = {key: value for key, value in call.items() if key not in ("id", "type")}
+        call = {"type": "function", "function": named} | ({"id": call["id"]} if "id" in call else {})
     function = call["function"] if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
         example = '"tool_calls": [{"type": "function", "function": {"name": "weather", "arguments": {"city": "Rome"}}}]'

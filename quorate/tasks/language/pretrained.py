@@ -129,7 +129,7 @@ class PretrainedModel(LanguageModel):
             return call_packed(self.model, self._path.packing, tokens, positions, sees)
         spans = document_spans(torch.where(positions == 0, -1, 0))
         alone = [call_plain(self.model, tokens[row, begin:end]).logits[0] for row, begin, end in spans]
-        return torch.cat(alone).unflatten(0, tokens.shape)
+        return torch.unflatten(torch.cat(alone), 0, tokens.shape)
 
     def _has_auxiliary_loss(self) -> bool:
         if not self._can_measure:
