@@ -33,6 +33,7 @@ from quorate.tasks.data.labelled_files import in_folders, labelled
 from quorate.tasks.data.new_rows import NewRows, own_keys
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT, open_file
+from quorate.tasks.readers.texts import is_mostly_utf8
 
 _ROWS = 1 << 15  # of the table of vectors, which words share by their hashes
 _MARKS = "".join(letter for letter in map(chr, range(0x300, 0x10000)) if unicodedata.category(letter)[0] == "M")
@@ -171,7 +172,7 @@ def _in_files(data: Path | None, folder: str) -> _Texts:
         try:
             texts.append(raw.decode("utf-8-sig"))
         except UnicodeDecodeError:
-            texts.append(raw.decode("cp1252", "replace"))
+            texts.append(raw.decode("utf-8-sig" if is_mostly_utf8(raw) else "cp1252", "replace"))
     return _Texts(texts, files.labels, files.notes)
 
 

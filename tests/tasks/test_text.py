@@ -56,3 +56,12 @@ def test_new_rows_without_a_text_are_noted(folder):
     (folder / "new.csv").write_text("id,text\n1,a good day\n2,\n")
     task = text(data=folder, recipe_folder=folder, folder="files")
     assert task.read_rows(folder / "new.csv").notes == ["`text` is missing in 1 of 2 rows, whose classes are guesses"]
+
+
+def test_a_file_whose_last_character_is_cut_off_is_still_read_as_utf_8(tmp_path):
+    from quorate.tasks.text import _in_files
+
+    for name, content in {"cut": "привет мир".encode()[:-1], "western": "café".encode("cp1252")}.items():
+        (tmp_path / "texts" / name).mkdir(parents=True)
+        (tmp_path / "texts" / name / "a.txt").write_bytes(content)
+    assert _in_files(tmp_path, "texts").texts == ["привет ми\ufffd", "café"]

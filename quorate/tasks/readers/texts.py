@@ -48,7 +48,7 @@ def read_utf8(path: Path) -> Utf8Text:
     try:
         text = _recode(raw, encoding)
     except UnicodeDecodeError:
-        if encoding != "utf-8-sig" or _is_mostly_utf8(raw):
+        if encoding != "utf-8-sig" or is_mostly_utf8(raw):
             guess = "with U+FFFD in place of damaged characters"
         else:
             encoding, guess = "cp1252", "as Windows-1252, as they are not UTF-8; if that is wrong, save them as UTF-8"
@@ -59,7 +59,7 @@ def read_utf8(path: Path) -> Utf8Text:
     return Utf8Text(text.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), guess)
 
 
-def _is_mostly_utf8(raw: bytes) -> bool:
+def is_mostly_utf8(raw: bytes) -> bool:
     """Return whether more of the characters beyond ASCII are valid UTF-8 than not, as in a file that was cut off."""
     beyond = damaged = 0
     for piece in decode_in_pieces(raw, errors="replace"):
