@@ -86,7 +86,8 @@ def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alo
 
 def _count_up(counts: np.ndarray) -> np.ndarray:
     """Return the numbers from 0 to below each count, one after the other."""
-    return np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+    numbers: np.ndarray = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+    return numbers
 
 
 def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
