@@ -350,10 +350,13 @@ class Gradient:
             whole = self.loss_weights.assumed or self.normalize(parameters, [batch], keep=True)
         try:
             total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
-        except TaskError:  # the mean over no labels is NaN
+        except TaskError as error:  # the mean over no labels is NaN
             if whole is not None or (whole := self._without_labels(parameters, batch)) is None:
                 raise
-            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+            try:
+                total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+            except TaskError:  # that was not the cause
+                raise error from error.__cause__
         if whole is not None and whole.assumed and not is_neutral and batch.normalizers is None:
             whole = self.normalize(parameters, [batch], keep=True)
             total, gradients, is_neutral = self._accumulate(parameters, batch, whole)

@@ -227,7 +227,7 @@ def vector():
     return Task(lambda: nn.Linear(3, 2), loss, data, data)
 
 
-def infinite(*, after: int = 10):
+def infinite(*, after: int = 12):  # the trials before the first step call the loss, too
     calls = 0
 
     def loss(output, y):
