@@ -43,8 +43,10 @@ def resolve_accuracy(task: Task, objective: Objective) -> Task:
         objective: the task's model, which may be on the device "meta"; it does not change.
     """
     names = [name for name, metric in task.metrics.items() if metric is accuracy]
+    if not names or task.train.of_parties:  # a party can't apply the model, or even count the rows, by itself
+        return task
     data = task.test if len(task.test) else task.train
-    if not names or data.absent or not len(data) or _is_plain(task, data):
+    if data.absent or not len(data) or _is_plain(task, data):
         return task
     try:
         found, note = _probe(objective, data)

@@ -245,8 +245,8 @@ def test_a_simulated_client_that_vanishes_costs_its_batches_only(parallel, last,
     path.write_text(tomli_w.dumps(whole))
     log = []
     done = runs.simulate(load(path), 4, tmp_path / "run", log=log.append)
-    assert len(log) == 1
-    assert log[0].endswith("rank 1 left; 3 workers go on")
+    (event,) = (line for line in log if not line.startswith("accuracy: "))
+    assert event.endswith("rank 1 left; 3 workers go on")
     assert done["steps"] == 60
     assert done["loss"] < 0.6  # log(3) = 1.1 is chance
 
