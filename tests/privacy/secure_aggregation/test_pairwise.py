@@ -1,8 +1,10 @@
 """Secure aggregation by pairwise masks."""
 
+import os
 import random
 from collections import defaultdict
 from dataclasses import replace
+from itertools import cycle, product
 
 import pytest
 import torch
@@ -87,9 +89,11 @@ def test_with_fewer_clients_than_the_threshold_there_is_no_sum(stage):
         round_with(Pairwise(), participants(7), values, {0: stage, 5: stage, 6: stage})
 
 
+_PAIR = product if os.environ.get("QUORATE_ALL_CASES") else lambda stages, lost: zip(stages, cycle(lost))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.parametrize("lost", [10, 30])
+@pytest.mark.parametrize(("stage", "lost"), list(_PAIR(STAGES, [10, 30])))
 def test_the_sum_of_100_clients_is_exact_with_10_or_30_lost_at_any_stage(stage, lost):
     values = {client: words(client) for client in range(100)}
     gone = dict.fromkeys(random.Random(lost).sample(range(100), lost), stage)
