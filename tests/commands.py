@@ -33,11 +33,13 @@ from torch.nn import functional
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy
 
-calls = 0
+calls = 1
 
 
 def loss(output, y):
     global calls
+    if torch._C._is_torch_function_mode_enabled():  # a trial before the first step
+        return functional.cross_entropy(output, y)
     calls += 1
     time.sleep(float(os.environ.get("SECONDS_PER_LOSS", 0)))
     if calls == 6 and "FAILS_ON" in os.environ and distributed.get_rank() == int(os.environ["FAILS_ON"]):

@@ -24,6 +24,11 @@ HOST = socket.gethostname()
 FAILING = '        raise ValueError("a bad sample")'
 
 
+def without_notes(text):
+    """Return what a run has printed, without the line that says how accuracy is counted."""
+    return re.sub(r"\Aaccuracy: .*\n", "", text)
+
+
 def python(text: str) -> list[str]:
     return [sys.executable, "-c", f"import json, os, signal, sys, time\n{text}"]
 
@@ -99,7 +104,7 @@ def test_a_killed_worker_ends_the_run_and_is_named(tmp_path):
     assert process.returncode == 1
     assert not workers(run)
     assert "Traceback" not in err
-    assert err.startswith("error: rank 1 was killed by SIGKILL; rank ")
+    assert without_notes(err).startswith("error: rank 1 was killed by SIGKILL; rank ")
     assert f"rank 1 ({HOST}) has crashed, or is suspended or disconnected" in err
     assert re.search(r"all_reduce failed (at once|after \d+\.\d s): rank", err)
     assert "failed after 0.0 s" not in err
@@ -119,7 +124,7 @@ def test_a_suspended_worker_is_named_with_its_host_its_step_and_the_collective(t
     assert process.returncode == 1
     assert not workers(run)
     assert "Traceback" not in err
-    assert err.startswith(f"error: rank 0 ({HOST}), step ")
+    assert without_notes(err).startswith(f"error: rank 0 ({HOST}), step ")
     assert 6 <= float(re.search(r"all_reduce failed after (\d+\.\d) s", err)[1]) < 60
     assert f": rank 1 ({HOST}) has crashed, or is suspended or disconnected: no heartbeat for over 3.5 s; " in err
     assert "; the last one was from step " in err
@@ -136,5 +141,5 @@ def test_an_error_on_one_rank_is_reported_as_that_ranks(monkeypatch, capfd, tmp_
     place = f"{tmp_path}/blobs.py:{1 + lines.index(FAILING)}"
     assert out == ""
     error = f"error: rank 1, step 5: the model or its loss failed: ValueError: a bad sample (at {place})"
-    assert err == f"{error}\nrun:   {run}, with a checkpoint of step 4\n"
+    assert without_notes(err) == f"{error}\nrun:   {run}, with a checkpoint of step 4\n"
     assert run_folder.read(run)["error"] in err
