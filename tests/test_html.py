@@ -24,7 +24,7 @@ from tests.pages import PAGES
 ROOT = Path(quorate.__file__).parent
 NAME = "<script>&\"'"
 TAG = re.compile(r"</\w+>|<(?:br|hr|img|meta|input|link|polyline|!doctype)\b|<\w+ [\w-]+=", re.IGNORECASE)
-COMPARISONS = ("startswith", "endswith")
+COMPARISONS = ("count", "startswith", "endswith")
 PLOTLY_TAG = re.compile(r"</?(?:br|b|extra)>")
 
 

@@ -71,7 +71,7 @@ class OwnOptimizer(Optimizer):
 
     def check(self, layout: Layout) -> None:
         """Call the function with the model, and raise a RecipeError if its result can't be used."""
-        self.update(layout).settings_at(0)
+        self.update(layout.parameters).settings_at(0)
 
     def update(self, layout: Layout) -> OwnUpdate:
         """Return the optimizer's step for the parameters of a module."""
