@@ -33,7 +33,7 @@ class UndoneWrites(CallMode):
     """A context that finds out which of some tensors are written to, also through `.data`, and restores them.
 
     Args:
-        tensors: by name.
+        tensors: The tensors, by name.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
@@ -84,7 +84,7 @@ class FrozenSamples:
     """A few entries of each of some tensors, by which a change is noticed.
 
     Args:
-        tensors: by name.
+        tensors: The tensors, by name.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:

@@ -19,8 +19,8 @@ class LossCall(NamedTuple):
     """A call of one of torch's loss functions.
 
     Args:
-        scores: its argument `input`.
-        options: its other arguments, by name.
+        scores: The argument `input` of the call.
+        options: The other arguments of the call, by name.
     """
 
     function: Callable[..., Any]

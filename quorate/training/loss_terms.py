@@ -35,7 +35,7 @@ class Term:
     """A term of a loss.
 
     Args:
-        site: of its reduction; None if the term is the whole loss.
+        site: The place of its reduction; None if the term is the whole loss.
         is_sum: it is the sum over the samples, and not a mean.
         count: returns its normaliser for the targets of a batch; None: only a forward pass tells it.
         varies: the normaliser may differ between samples of the same shapes.

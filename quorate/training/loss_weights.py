@@ -41,7 +41,7 @@ class Normalizers(NamedTuple):
 
     Args:
         per_sample: the normaliser of each term over the number of samples.
-        samples: of the whole batch.
+        samples: The number of samples of the whole batch.
         assumed: they were not counted, since all samples that were tried have the same.
     """
 
@@ -56,9 +56,9 @@ def combine_counts(
     """Return the normalisers of a batch from the counts of its parts.
 
     Args:
-        counts: of each part, the normaliser of each term.
-        sizes: of each part, its number of samples.
-        weights: of the parts in the average of their gradients; None: their shares of the samples.
+        counts: The normaliser of each term, for each part.
+        sizes: The number of samples of each part.
+        weights: The weights of the parts in the average of their gradients; None: their shares of the samples.
     """
     shares = [size / sum(sizes) for size in sizes] if weights is None else weights
     per_sample = tuple(
@@ -90,8 +90,8 @@ class Weighting(ReductionMode):
 
     Args:
         y: the part's targets.
-        samples: its number of samples.
-        whole: of the batch; None: the terms are only counted.
+        samples: The number of samples of the part.
+        whole: The normalisers of the batch; None: the terms are only counted.
     """
 
     def __init__(self, terms: Sequence[Term], y: Any, samples: int, whole: Normalizers | None) -> None:
@@ -206,7 +206,7 @@ class LossWeights:
         """Return the normaliser of each term for some samples.
 
         Args:
-            forward: in place of that of the trials.
+            forward: A forward pass to use in place of that of the trials.
         """
         weighting = Weighting(self.terms, y, samples, None)
         if self.need_forward:

@@ -63,7 +63,7 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     Args:
         measures: the loss under the name `LOSS`, and metrics.
         pieces: outputs and targets, as `outputs_on` yields them.
-        data: from which they come; its collator knows the padding of targets.
+        data: The data set that the batches come from; its collator knows the padding of targets.
     """
     rest = iter(pieces)
     first = list(islice(rest, 2))
