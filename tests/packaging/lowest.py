@@ -27,7 +27,7 @@ JOBS = Path(__file__).resolve().with_name("jobs")
 SOURCES = ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE")
 SOURCE_FOLDERS = ("quorate", "recipes", "clusters", "examples")
 TOOLS = ("dev", "docs")
-NOT_RUN = {"he": "OpenFHE's wheel needs Python 3.12 on Ubuntu 24.04, and can't be installed on Python 3.11"}
+NOT_RUN = {"he": "it has no job yet"}
 TIMEOUT = 900  # seconds for one job, on a busy machine
 
 
