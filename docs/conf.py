@@ -23,7 +23,13 @@ NAVIGATION = {
         "limits",
     ],
     "What if my machines are slow or small?": ["compression", "parallel", "placement"],
-    "What if the data must stay where it is?": ["federated", "vertical", "privacy", "privacy-audit"],
+    "What if the data must stay where it is?": [
+        "federated",
+        "vertical",
+        "privacy",
+        "privacy-audit",
+        "private-prediction",
+    ],
     "Whom do I have to trust?": ["volunteers", "robustness", "proofs"],
     "What else is there?": [],
     "What does this setting mean?": [

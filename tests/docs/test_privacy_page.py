@@ -7,14 +7,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from torch import nn
 
-from quorate.engines.trace import Trace
-from quorate.programs.private_prediction.roles import CLIENT, FIRST, OWNER, Offer, private_prediction
 from quorate.runs.recipe.recipe import load, parse
 from tests.commands import call
 from tests.federated_runs import write_federated
-from tests.tiny import randn, simulate
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE, AUDIT = (DOCS / "privacy.md").read_text(), (DOCS / "privacy-audit.md").read_text()
@@ -50,26 +46,3 @@ def test_the_audit_s_recipe_names_a_layer_before_the_cut():
     (text,) = re.findall(r"```toml\n(.*?)```", AUDIT, re.DOTALL)
     assert tomllib.loads(text).keys() == {"distance_correlation"}
     parse(re.sub(r"\[distance_correlation\]\n.*\n", text, ready), "page", Path()).plan(5)
-
-
-MODELS = {
-    "linear, relu, linear, choice": (nn.Sequential(nn.Linear(12, 6), nn.ReLU(), nn.Linear(6, 10)), (12,)),
-    "linear, relu, pool, linear, choice": (
-        nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(8, 10)),
-        (1, 6, 6),
-    ),
-}
-
-
-@pytest.mark.parametrize("layers", MODELS)
-def test_rounds_and_bytes_of_a_private_prediction_are_as_the_page_says(layers):
-    said = re.search(
-        r"linear layer takes (\d+), a ReLU (\d+), a maximum pool of 2 x 2 (\d+), .* ten classes (\d+)\..* (\d+) bytes",
-        " ".join(PAGE.split()),
-    )
-    rounds = dict(zip(("linear", "relu", "pool", "choice"), map(int, said.groups()), strict=False))
-    model, shape = MODELS[layers]
-    given, trace = {CLIENT: randn(100, *shape), OWNER: Offer(model, shape)}, Trace(4)
-    outcomes = simulate(lambda node: private_prediction(node, given.get(node.rank)), 4, trace=trace)
-    assert outcomes[FIRST].rounds == sum(rounds[layer] for layer in layers.split(", "))
-    assert trace.links[CLIENT, FIRST][0] == pytest.approx(int(said[5]) * given[CLIENT].numel(), abs=1000)

@@ -1,0 +1,36 @@
+"""The figures of `docs/private-prediction.md`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from torch import nn
+
+from quorate.engines.trace import Trace
+from quorate.programs.private_prediction.roles import CLIENT, FIRST, OWNER, Offer, private_prediction
+from tests.tiny import randn, simulate
+
+PAGE = (Path(__file__).parents[2] / "docs" / "private-prediction.md").read_text()
+MODELS = {
+    "linear, relu, linear, choice": (nn.Sequential(nn.Linear(12, 6), nn.ReLU(), nn.Linear(6, 10)), (12,)),
+    "linear, relu, pool, linear, choice": (
+        nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(8, 10)),
+        (1, 6, 6),
+    ),
+}
+
+
+@pytest.mark.parametrize("layers", MODELS)
+def test_rounds_and_bytes_of_a_private_prediction_are_as_the_page_says(layers):
+    said = re.search(
+        r"linear layer takes (\d+), a ReLU (\d+), a maximum pool of 2 x 2 (\d+), .* ten classes (\d+)\..* (\d+) bytes",
+        " ".join(PAGE.split()),
+    )
+    rounds = dict(zip(("linear", "relu", "pool", "choice"), map(int, said.groups()), strict=False))
+    model, shape = MODELS[layers]
+    given, trace = {CLIENT: randn(100, *shape), OWNER: Offer(model, shape)}, Trace(4)
+    outcomes = simulate(lambda node: private_prediction(node, given.get(node.rank)), 4, trace=trace)
+    assert outcomes[FIRST].rounds == sum(rounds[layer] for layer in layers.split(", "))
+    assert trace.links[CLIENT, FIRST][0] == pytest.approx(int(said[5]) * given[CLIENT].numel(), abs=1000)
