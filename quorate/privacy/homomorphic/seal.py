@@ -26,7 +26,7 @@ from torch import Tensor
 from quorate.core.errors import DataError, RunError
 
 _HEADER = struct.Struct("<HBBBBHQ")  # magic number, its size, major and minor version, compression, reserved, bytes
-_MAGIC, _VERSION, _UNCOMPRESSED, _ZSTANDARD = 0xA15E, (4, 0), 0, 2
+_UNCOMPRESSED, _ZSTANDARD = 0, 2
 _MEMORY = "/dev/shm"
 
 
@@ -179,7 +179,9 @@ class Context:
 
 
 def _make_header(body_bytes: int) -> bytes:
-    return _HEADER.pack(_MAGIC, _HEADER.size, *_VERSION, _UNCOMPRESSED, 0, _HEADER.size + body_bytes)
+    own = import_seal().Serialization.SEALHeader()
+    version = own.version_major, own.version_minor
+    return _HEADER.pack(own.magic, _HEADER.size, *version, _UNCOMPRESSED, 0, _HEADER.size + body_bytes)
 
 
 @contextmanager

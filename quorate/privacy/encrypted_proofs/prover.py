@@ -1,0 +1,134 @@
+"""The client's side of encrypted proofs: it encrypts its rows once, and its update with a witness in each round."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import DataError
+from quorate.privacy.encrypted_proofs.circuit import MAX_LOGIT, Circuit, arrange_columns, flatten_all
+from quorate.privacy.encrypted_proofs.ckks import GRID, NOISE, ROWS_KEY, UPDATES_KEY, encrypt, split_blocks
+from quorate.privacy.encrypted_proofs.statement import (
+    MAX_LOSS,
+    MAX_TABLE_RMS,
+    Proof,
+    Statement,
+    add_loss,
+    draw_zeros,
+    run_training,
+)
+from quorate.privacy.encrypted_proofs.verifier import compute_tolerance
+
+_MARGIN = 8  # standard deviations of an honest check that must fit into the tolerance
+_SCALE_HINT = "standardise the columns and the target, or lower the learning rate"
+
+
+@dataclass(frozen=True)
+class Witness:
+    """The plain values of a proof.
+
+    Args:
+        update: The new minus the old parameters (d,) in float64, without the client's weight.
+        left: The left factors of all multiplications.
+        right: Their right factors.
+        table_factors: The values by which the whole table is multiplied.
+    """
+
+    update: Tensor
+    left: Tensor
+    right: Tensor
+    table_factors: Tensor
+
+
+def require_table(table: Tensor) -> None:
+    """Refuse a table, as `Network.encode_rows` returns it, of which no honest proof would pass.
+
+    Raises:
+        DataError: if its entries are too large, or not finite.
+    """
+    if not (size := float(table.square().mean().sqrt())) <= MAX_TABLE_RMS:
+        raise DataError(
+            f"encrypted proofs need rows whose entries have a root mean square of at most {MAX_TABLE_RMS:g}, but these"
+            f" have {size:.3g}",
+            "standardise the columns and the target, as the task `table` does",
+        )
+
+
+def encrypt_rows(table: Tensor, public_keys: Tensor) -> Tensor:
+    """Return the ciphertexts of a table as `Network.encode_rows` returns it.
+
+    Raises:
+        DataError: if its entries are too large.
+    """
+    require_table(table)
+    return encrypt(split_blocks(arrange_columns(table)), public_keys, ROWS_KEY)
+
+
+def compute_witness(statement: Statement, table: Tensor) -> Witness:
+    """Train on plain rows in float64, and return the update with all intermediate values.
+
+    Raises:
+        DataError: if values are so large that the check might fail, or the model would differ from the task's. An
+            honest client then sends nothing, instead of being taken for a forger.
+    """
+    require_table(table)
+    generator = torch.Generator().manual_seed(0)
+    with torch.inference_mode(False), torch.enable_grad():
+        circuit = Circuit(table, lambda shape: 2.0 * torch.randint(2, shape, generator=generator) - 1, has_values=True)
+        update = run_training(circuit, statement).detach()
+        circuit.total.backward()  # type: ignore[no-untyped-call]
+    if not (largest := float(update.abs().max())) <= statement.value_range:
+        raise DataError(
+            f"an entry of the update is {largest:.3g}, but `value_range` is {statement.value_range:g}",
+            "lower the learning rate, or raise `value_range` in [privacy]",
+        )
+    if circuit.largest_logit > MAX_LOGIT:
+        raise DataError(
+            f"encrypted proofs support logits up to {MAX_LOGIT:g}, but one is {circuit.largest_logit:.3g}", _SCALE_HINT
+        )
+    if not _MARGIN * _estimate_noise(circuit) <= compute_tolerance(statement):
+        raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
+    left, right = _collect_factors(circuit)
+    return Witness(update, left, right, flatten_all([each.factor for each in circuit.table_products]))
+
+
+def encrypt_proof(statement: Statement, witness: Witness, loss: float, public_keys: Tensor) -> Proof:
+    """Encrypt the weighted update, the weighted loss, and the witness. A loss beyond `MAX_LOSS` is clipped."""
+    fraction = 1.0 if math.isnan(loss) else max(-1.0, min(1.0, loss / MAX_LOSS))
+    with torch.inference_mode(False), torch.enable_grad():
+        circuit = Circuit(torch.zeros(1, 1, dtype=torch.float64), draw_zeros, has_values=True)
+        values = torch.cat([statement.weight * witness.update, add_loss(circuit, statement.weight * fraction).detach()])
+    # Only forged updates are beyond this limit; they must remain encodable to be found by the check.
+    values = values.nan_to_num(0.0).clamp(-(2.0**64), 2.0**64)
+    left, right = _collect_factors(circuit)
+    factors = torch.cat([witness.left, left]), torch.cat([witness.right, right]), witness.table_factors
+    return Proof(
+        encrypt(split_blocks((values / GRID).round() * GRID), public_keys, UPDATES_KEY),
+        encrypt(torch.cat([split_blocks(each) for each in factors]), public_keys, ROWS_KEY),
+    )
+
+
+def _collect_factors(circuit: Circuit) -> tuple[Tensor, Tensor]:
+    products = circuit.products
+    return flatten_all([each.left for each in products]), flatten_all([each.right for each in products])
+
+
+def _estimate_noise(circuit: Circuit) -> float:
+    """Return the standard deviation of an honest check: the noise of each value times the check's derivative by it."""
+    collect, products = circuit.collect_coefficients, circuit.products
+    left, right = _collect_factors(circuit)
+    of_products = collect([each.product for each in products])
+    columns = circuit.columns.detach()
+    of_columns = collect([circuit.columns]).view_as(columns) + 2 * collect([circuit.squares]) * columns
+    derivatives = [
+        collect([each.left for each in products]) + of_products * right,
+        collect([each.right for each in products]) + of_products * left,
+    ]
+    for factor, product in circuit.table_products:
+        coefficients = collect([product]).view_as(columns)
+        of_columns += coefficients * factor.detach()[: columns.shape[1]]
+        derivatives += [collect([factor]), (coefficients * columns).sum(0)]
+    return NOISE * float(flatten_all([*derivatives, of_columns]).norm())
