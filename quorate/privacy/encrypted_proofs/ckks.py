@@ -126,7 +126,7 @@ def compute_constant_coefficient(polynomial: Tensor) -> int:
         total * (modulus // prime) * pow(RING * modulus // prime, -1, prime)
         for total, prime in zip(sums, primes, strict=True)
     )
-    return sum(terms) % modulus
+    return int(sum(terms) % modulus)
 
 
 def draw_secret_integers(count: int) -> Tensor:

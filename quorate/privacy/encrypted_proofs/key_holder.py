@@ -103,14 +103,14 @@ def answer_query(query: Iterable[Tensor], secret: bytes) -> bool:
 def read_result(query: Query, secret: bytes) -> int:
     """Return the one number that the key holder learns from a check, in the unit of the query's limit."""
     context, decryptors = load_context(), _make_decryptors(secret)
-    primes = context.primes[:2]
+    primes = context.primes
     zero = torch.zeros(1, 2, RING, dtype=torch.int64)
     total = query.offset[:, None].expand(2, RING)  # a constant has the same value at all roots
     for decryptor, polynomials in zip(decryptors, query.polynomials.split([2, 1]), strict=True):
         plaintext = _decrypt(decryptor, context.to_ciphertext(torch.cat([zero, polynomials])))
         total = add_residues(total, context.to_tensor(plaintext))
-    half = prod(primes) // 2
-    return (compute_constant_coefficient(total) + half) % prod(primes) - half
+    result, modulus = compute_constant_coefficient(total), primes[0] * primes[1]
+    return result - modulus if 2 * result > modulus else result
 
 
 def open_sum(seconds: Iterable[Tensor], secret: bytes) -> Tensor:

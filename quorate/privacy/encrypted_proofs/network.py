@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.core.global_generators import seeded
 from quorate.tasks import Task
 
 ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
@@ -33,6 +34,7 @@ LOSSES: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 }
 """The loss of each row. The targets of two classes are -1 and 1."""
 _PROBE_ROWS = 16
+_FAR = 2.0**30  # an output or target at which a slope differs by many digits from that at 0
 _DIGITS = 12  # of what is measured on a task, so that all machines find the same numbers
 
 
@@ -123,8 +125,7 @@ def describe_network(task: Task) -> Network:
     Raises:
         RecipeError: if encrypted proofs don't support its model or its loss.
     """
-    with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.enable_grad():
-        torch.default_generator.manual_seed(0)
+    with seeded(0, "cpu"), torch.inference_mode(False), torch.enable_grad():
         model = task.model()
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:
@@ -214,9 +215,12 @@ def _list_candidates(
 ) -> Iterator[tuple[Network, Sequence[float]]]:
     """Yield the networks with these layers that fit the slopes of the task's loss, each with labels to try it on."""
     heads: list[tuple[str, float, float, float, Sequence[float]]] = []
-    at_zero, at_one, of_one = (probe.measure_slope(*point) for point in ((0.0, 0.0), (1.0, 0.0), (0.0, 1.0)))
-    if at_zero is not None and at_one is not None and of_one is not None and (factor := at_one - at_zero) > 0:
-        heads.append(("squared", factor, (at_zero - of_one) / factor, -at_zero / factor, (0.0, 1.0, -3.0, 40.0)))
+    points = (0.0, 0.0), (_FAR, 0.0), (0.0, _FAR), (0.0, 1.0)
+    at_zero, at_far, of_far, of_one = (probe.measure_slope(*point) for point in points)
+    if at_zero is not None and at_far is not None and of_far is not None and at_far > at_zero:
+        factor = (at_far - at_zero) / _FAR
+        scale = (at_zero - of_far) / (at_far - at_zero)
+        heads.append(("squared", factor, scale, -at_zero / factor, (0.0, 1.0, -3.0, 40.0)))
     if of_one is not None and of_one < 0:
         for loss, (scale, shift, labels) in product(list(LOSSES)[1:], ((2.0, -1.0, (0, 1)), (1.0, 0.0, (-1, 1)))):
             heads.append((loss, -of_one * (2 if loss == "logistic" else 1), scale, shift, labels))

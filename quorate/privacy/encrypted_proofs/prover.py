@@ -79,7 +79,7 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
     with torch.inference_mode(False), torch.enable_grad():
         circuit = Circuit(table, lambda shape: 2.0 * torch.randint(2, shape, generator=generator) - 1, has_values=True)
         update = run_training(circuit, statement).detach()
-        circuit.total.backward()  # type: ignore[no-untyped-call]
+        circuit.total.backward()
     if not (largest := float(update.abs().max())) <= statement.value_range:
         raise DataError(
             f"an entry of the update is {largest:.3g}, but `value_range` is {statement.value_range:g}",

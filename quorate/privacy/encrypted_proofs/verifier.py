@@ -137,7 +137,7 @@ def _draw_coefficients(statement: Statement) -> _Coefficients:
         update, loss = run_training(circuit, statement), add_loss(circuit, 0.0)
         sent = circuit.make_variable(update)
         circuit.require_zero(sent - statement.weight * update)
-        circuit.total.backward()  # type: ignore[no-untyped-call]
+        circuit.total.backward()
     collect, products = circuit.collect_coefficients, circuit.products
     factors = [each.left for each in products], [each.right for each in products]
     of_witness = [collect(each) for each in (*factors, [each.factor for each in circuit.table_products])]

@@ -37,7 +37,7 @@ def test_built_in_tasks_are_recognised():
 def test_tables_have_the_loss_of_their_network(tmp_path, model, target):
     rows = [f"{i % 7},{i * i % 11},{'ab'[i % 2]},{250_000 + 1234.5 * (i * 7 % 31)}" for i in range(40)]
     (tmp_path / "rows.csv").write_text("\n".join(["a,b,kind,price", *rows]))
-    task = table(data=tmp_path, file="rows.csv", target=target, model=model)
+    task = table(data=tmp_path, file="rows.csv", target=target, model=model, recipe_folder=tmp_path)
     network, module = describe_network(task), task.model()
     parameters = nn.utils.parameters_to_vector(module.parameters()).double()
     found = network.compute_loss(parameters, network.encode_rows(task.train.x, task.train.y))
