@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from quorate.privacy.encrypted_proofs.ckks import SLOTS, count_blocks
+from quorate.privacy.encrypted_proofs.ckks import SCALE, SLOTS, count_blocks
 
 MAX_LOGIT = 800.0
 """Up to this absolute value of its argument, `Circuit.sigmoid` is within 1e-6 of the sigmoid."""
@@ -136,6 +136,15 @@ class Circuit:
         left, right, square = self._allocate(root, root)
         self.require_zero(left - right)
         self.require_zero(square - expression)
+
+    def require_squares_at_most(self, limit: float) -> None:
+        """Require that the sum of the squares of the table's entries is at most a limit."""
+        root = (1 - self.squares.detach() / limit).clamp_min(0).sqrt()
+        left, right, square = self._allocate(root, root)
+        self.require_zero(left - right)
+        # The sum is large, so its small coefficient must be one that is encoded without rounding.
+        coefficient = (self._draw(()) * SCALE / limit).round() / SCALE
+        self.total = self.total + coefficient * (self.squares + limit * (square - 1))
 
     def require_at_most_one(self, expression: Tensor) -> None:
         """Require that each entry is in [-1, 1]."""

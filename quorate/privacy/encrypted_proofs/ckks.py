@@ -36,6 +36,8 @@ UPDATE_SCALE = SCALE**2
 """The scale of updates. It leaves room for the noise that hides the secret key when a sum is opened."""
 NOISE = 5e-12
 """The standard deviation of a value that is encrypted with `SCALE`: RING / sqrt(36) / SCALE, rounded up."""
+ROUNDING = 7e-14
+"""The standard deviation of the error of a value that is encoded with `SCALE`: sqrt(RING / 24) / SCALE."""
 GRID = 2.0**-36
 """Updates are multiples of this, so that rounding removes all noise from their sum, and one seed gives one result."""
 

@@ -10,7 +10,16 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.privacy.encrypted_proofs.circuit import MAX_LOGIT, Circuit, arrange_columns, flatten_all
-from quorate.privacy.encrypted_proofs.ckks import GRID, NOISE, ROWS_KEY, UPDATES_KEY, encrypt, split_blocks
+from quorate.privacy.encrypted_proofs.ckks import (
+    GRID,
+    NOISE,
+    ROUNDING,
+    ROWS_KEY,
+    SLOTS,
+    UPDATES_KEY,
+    encrypt,
+    split_blocks,
+)
 from quorate.privacy.encrypted_proofs.statement import (
     MAX_LOSS,
     MAX_TABLE_RMS,
@@ -22,7 +31,7 @@ from quorate.privacy.encrypted_proofs.statement import (
 )
 from quorate.privacy.encrypted_proofs.verifier import compute_tolerance
 
-_MARGIN = 8  # standard deviations of an honest check that must fit into the tolerance
+_MARGIN = 10  # standard deviations of an honest check that must fit into the tolerance
 _SCALE_HINT = "standardise the columns and the target, or lower the learning rate"
 
 
@@ -89,7 +98,8 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
         raise DataError(
             f"encrypted proofs support logits up to {MAX_LOGIT:g}, but one is {circuit.largest_logit:.3g}", _SCALE_HINT
         )
-    if not _MARGIN * _estimate_noise(circuit) <= compute_tolerance(statement):
+    of_empty_slots = NOISE * math.sqrt(2 * SLOTS * sum(statement.counts))
+    if not _MARGIN * math.hypot(_estimate_noise(circuit), of_empty_slots) <= compute_tolerance(statement):
         raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
     left, right = _collect_factors(circuit)
     return Witness(update, left, right, flatten_all([each.factor for each in circuit.table_products]))
@@ -117,7 +127,11 @@ def _collect_factors(circuit: Circuit) -> tuple[Tensor, Tensor]:
 
 
 def _estimate_noise(circuit: Circuit) -> float:
-    """Return the standard deviation of an honest check: the noise of each value times the check's derivative by it."""
+    """Return the standard deviation of an honest check, without the tests of unused slots and imaginary parts.
+
+    It comes from the noise of each value times the check's derivative by it, and from the rounding of the coefficient
+    of each product times that product.
+    """
     collect, products = circuit.collect_coefficients, circuit.products
     left, right = _collect_factors(circuit)
     of_products = collect([each.product for each in products])
@@ -131,4 +145,7 @@ def _estimate_noise(circuit: Circuit) -> float:
         coefficients = collect([product]).view_as(columns)
         of_columns += coefficients * factor.detach()[: columns.shape[1]]
         derivatives += [collect([factor]), (coefficients * columns).sum(0)]
-    return NOISE * float(flatten_all([*derivatives, of_columns]).norm())
+    multiplied = flatten_all([*(each.product for each in products), *(each.product for each in circuit.table_products)])
+    return math.hypot(
+        NOISE * float(flatten_all([*derivatives, of_columns]).norm()), ROUNDING * float(multiplied.norm())
+    )

@@ -105,8 +105,7 @@ def draw_zeros(shape: tuple[int, ...]) -> Tensor:
 def run_training(circuit: Circuit, statement: Statement) -> Tensor:
     """Add the equations of all local steps to a circuit, and return the update (d,): new minus old parameters."""
     network = statement.network
-    entries = statement.rows * (network.inputs + 1)
-    circuit.require_nonnegative(1 - circuit.squares / (entries * MAX_TABLE_RMS**2))
+    circuit.require_squares_at_most(statement.rows * (network.inputs + 1) * MAX_TABLE_RMS**2)
     start = statement.parameters.detach().double()
     update, velocity = torch.zeros_like(start), torch.zeros_like(start)
     for batch, learning_rate in zip(statement.batches, statement.learning_rates, strict=True):

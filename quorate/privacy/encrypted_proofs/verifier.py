@@ -165,7 +165,7 @@ def _evaluate(coefficients: _Coefficients, table: Sequence[Any], witness: Sequen
         for ciphertexts, blocks in ((table, coefficients.rows), (witness, coefficients.witness)):
             yield from (_weigh(each, block, SCALE**2) for each, block in zip(ciphertexts, blocks, strict=True))
         squares = _add_all(_multiply(each, each) for each in table)
-        if abs(coefficients.squares) * SCALE >= 1:  # SEAL refuses a factor that is rounded to zero
+        if coefficients.squares:  # SEAL refuses a factor of zero
             yield _weigh(squares, coefficients.squares, SCALE)
         count = len(coefficients.products)
         for left, right, block in zip(witness, witness[count:], coefficients.products, strict=False):

@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError
-from quorate.privacy.encrypted_proofs.key_holder import answer_query
+from quorate.privacy.encrypted_proofs.key_holder import answer_query, read_result
 from quorate.privacy.encrypted_proofs.network import Network, describe_network
 from quorate.privacy.encrypted_proofs.prover import compute_witness, encrypt_proof, encrypt_rows
 from quorate.privacy.encrypted_proofs.statement import Statement
@@ -103,3 +103,14 @@ def test_an_honest_client_sends_nothing_that_might_fail(changes, factor, message
     table = torch.tensor([[factor, factor, 1.0]] * 4, dtype=torch.float64)
     with pytest.raises(DataError, match=message):
         compute_witness(replace(statement, **changes), table)
+
+
+@pytest.mark.integration
+def test_an_honest_proof_of_the_largest_entries_is_far_within_the_tolerance(keys):
+    public_keys, secret = keys
+    network, generator = Network(30, "logistic"), torch.Generator().manual_seed(0)
+    table = network.encode_rows(31 * torch.randn(2048, 30, generator=generator), torch.ones(2048))
+    statement = Statement(network, torch.full((31,), 0.01), 2048, [torch.arange(2048)], [0.01], 1.0, 16.0)
+    proof = encrypt_proof(statement, compute_witness(statement, table), 0.7, public_keys)
+    query = make_query(statement, encrypt_rows(table, public_keys), proof, public_keys)
+    assert abs(read_result(query, secret)) < 0.15 * query.limit.item()

@@ -1,5 +1,6 @@
 """Checks draw from the system's generator. Each forgery here is so large that it passes fewer than 1 in 10^6 tests."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -49,10 +50,12 @@ def test_the_result_has_the_length_of_the_forgery_and_honest_noise_is_as_estimat
     estimates, estimate = [], prover._estimate_noise
     monkeypatch.setattr(prover, "_estimate_noise", lambda circuit: estimates.append(estimate(circuit)) or 0.0)
     error = torch.full((31,), 1e-3 / 31**0.5)
-    for proof, expected in ((case.prove(), estimates[0]), (case.prove(forge=lambda update: update + error), 1e-3)):
+    honest, of_empty_slots = case.prove(), ckks.NOISE * (2 * ckks.SLOTS * sum(case.statement.counts)) ** 0.5
+    noise = math.hypot(estimates[0], of_empty_slots)
+    for proof, expected in ((honest, noise), (case.prove(forge=lambda update: update + error), 1e-3)):
         queries = [make_query(case.statement, rows, proof, case.public_keys) for _ in range(12)]
         results = torch.tensor([read_result(query, keys[1]) / query.limit.item() for query in queries])
-        assert 0.15 < results.square().mean().sqrt() * compute_tolerance(case.statement) / expected < 2.6
+        assert 0.12 < results.square().mean().sqrt() * compute_tolerance(case.statement) / expected < 2.6
 
 
 def test_half_of_the_modulus_in_an_update_is_always_found(keys, case, rows):
