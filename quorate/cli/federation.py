@@ -12,6 +12,7 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.federation_attendance import approve, attend, log, report
+from quorate.cli.federation_audits import audit, key
 from quorate.cli.federation_identity import (
     init,
     invite,
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True)
 _CLIENTS, _TRAIN, _PREDICT = "Invite clients", "Train", "Predict privately"  # groups of commands
-_QUEUE, _ATTEND = "Run many trainings", "Stay connected as a client"
+_QUEUE, _ATTEND, _AUDIT = "Run many trainings", "Stay connected as a client", "Audit masked updates"
 
 
 @Command("Train with others", 1, "train with organisations whose data stays where it is", resumable=True)
@@ -278,6 +279,8 @@ _LASTING: dict[str, Sequence[Callable[..., None]]] = {
 for _panel, _functions in _LASTING.items():
     for _function in _functions:
         app.command(rich_help_panel=_panel)(_function)
+app.command(rich_help_panel=_AUDIT)(key)
+app.command(rich_help_panel=_AUDIT)(audit)
 app.command(rich_help_panel=_PREDICT)(relay)
 app.command(rich_help_panel=_PREDICT)(predict)
 

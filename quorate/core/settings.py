@@ -350,6 +350,20 @@ class FederationSettings(_Settings):
         return {key: value for key, value in serialize(self).items() if key not in later or value != later[key]}
 
 
+class AuditorSettings(_Settings):
+    """An auditor, which has a copy of the data of some clients, and recomputes their masked updates.
+
+    Args:
+        name: the name under which it is invited to the federation.
+        key: its public key, 64 hexadecimal digits, as `quorate federation key --auditor` prints it.
+        clients: the numbers of its clients; None: all.
+    """
+
+    name: str = Field(min_length=1, max_length=200)
+    key: str = Field(pattern="^[0-9a-f]{64}$")
+    clients: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] | None = None
+
+
 class PrivacySettings(_Settings):
     """What protects the updates of a federation's clients.
 
@@ -359,6 +373,8 @@ class PrivacySettings(_Settings):
         min_clients: number of updates in a sum below which clients and key holders refuse to reveal it.
         members: public keys of the clients that may take part, 64 hexadecimal digits each, by number; None: the first
             key of each client is accepted, and later ones that its certificate signs.
+        auditors: who recomputes masked updates for `audits` in a federation across machines, as tables with a `name`, a
+            public `key`, and the numbers of its `clients` unless it has all. Each client has one auditor.
         bits: size of each number in a protected update.
         value_range: largest absolute value of an entry of a protected update; running statistics may have any.
         clip_norm: largest Euclidean norm of a client's update; longer ones are shortened to it.
@@ -380,6 +396,7 @@ class PrivacySettings(_Settings):
     secure_aggregation: bool | str | dict[str, Any] = False
     min_clients: int = Field(default=3, ge=2)
     members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = None
+    auditors: tuple[AuditorSettings, ...] | None = None
     bits: Literal[8, 16, 32] = 32
     value_range: float = Field(default=16.0, gt=0)
     clip_norm: float | None = Field(default=None, gt=0)

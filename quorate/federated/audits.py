@@ -1,14 +1,17 @@
 """Audits of clients: the server recomputes some replies from the same request and the client's own samples.
 
 A reply is complete before its client can know whether it will be audited, and thus a commitment. A client that forges
-every reply is detected after 1 / p of them on average, p being the share of the replies that are audited.
+every reply is detected after 1 / p of them on average, p being the share of the replies that are audited. With secure
+aggregation, auditors recompute the replies in place of the server: see `upload_audits.py`.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -16,6 +19,8 @@ from torch import Tensor
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
+from quorate.core.registry import name_of
+from quorate.core.settings import AuditorSettings
 from quorate.core.trees import flatten
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -23,9 +28,15 @@ from quorate.federated import InMemoryReply, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.client import Client, ClientTask, dry_run, uplink_context
 from quorate.federated.local import Local, LocalSettings
+from quorate.federated.private_updates import privacy_of
 from quorate.federated.round_settings import RoundSettings
 from quorate.training.training import Training
 
+if TYPE_CHECKING:
+    from quorate.federated.secure_rounds import SecureRounds
+    from quorate.federated.upload_audits import UploadAudits
+
+_AUDITABLE = tuple(f"quorate.privacy.secure_aggregation.{name}" for name in ("key_holders", "pairwise"))
 _EXACT = ("samples", "steps")  # numbers of a reply that no rounding changes
 _PLACES = (("model.0.weight", torch.Size([2, 2]), 0), ("model.1.weight", torch.Size([2, 2]), 4))
 _SMALL = Layout(_PLACES, 8, torch.float32)  # a model to try algorithms on, before that of the recipe is loaded
@@ -129,23 +140,105 @@ def audits_of(server: Server, clients: Client, share: float, tolerance: float) -
     )
 
 
-def check_audits(settings: RoundSettings, exchange: Exchange | None) -> None:
+def make_upload_audits(server: Server, clients: Client, share: float, secure: SecureRounds) -> UploadAudits | None:
+    """Return the audits of a run with secure aggregation; None if there are none.
+
+    Args:
+        clients: The client function of the recipe.
+        share: The probability with which an upload is audited.
+        secure: The server's side of secure aggregation, whose phases the audits observe.
+
+    Raises:
+        QuorateError: if the engine has no auditors, or they can't recompute uploads.
+    """
+    if not share:
+        return None
+    from quorate.federated.upload_audits import UploadAudits  # needs `cryptography`
+
+    training, auditors = clients.training, getattr(server, "auditors", None)
+    if auditors is None:
+        raise RunError(
+            "`audits` of masked updates need auditors, which this engine does not have",
+            "`quorate run`, or `quorate federation serve` with `auditors` in [privacy]",
+        )
+    require_stateless(clients.algorithm, clients.uplink, training.layout, training.initial(), clients.settings)
+    if training.layout.buffers and training.task.buffers.name == "local" and training.task.early_stopping.metric:
+        raise RecipeError(
+            "`audits` can't recompute what clients measure for [early_stopping] with running statistics of their own",
+            "leave out [early_stopping], or [buffers]",
+        )
+    audits = UploadAudits(server, auditors, share)
+    secure.on_phase = audits.observe
+    return audits
+
+
+def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int | None = None) -> None:
     """Refuse settings under which replies can't be recomputed.
 
     Args:
         exchange: of the clients' updates, if that is known.
+        size: The number of clients, if that is known.
 
     Raises:
         RecipeError: with the nearest setting that works.
     """
+    privacy = privacy_of(exchange)
+    if privacy is not None and privacy.settings.auditors:
+        if not settings.audits or privacy.protocol is None:
+            raise RecipeError(
+                "`auditors` in [privacy] recompute masked updates, and the recipe has no "
+                + ("secure aggregation" if settings.audits else "`audits`"),
+                "`audits = 1` in [program] and `secure_aggregation = true` in [privacy], or leave out `auditors`",
+            )
+        if size is not None:
+            assign_auditors(privacy.settings.auditors, size)
     if not settings.audits or exchange is None:
         return
+    if privacy is not None and privacy.protocol is not None and type(privacy.protocol).__module__ not in _AUDITABLE:
+        raise RecipeError(
+            f"`audits` repeat how a client has protected its update, which is not possible with"
+            f" `{name_of(privacy.protocol)}`",
+            'secure_aggregation = "key_holders" or "pairwise" in [privacy], or audits = 0',
+        )
     require_sent_forgeries(exchange)
     try:
         settings.algorithm.check(settings.local, _SMALL)
     except RecipeError:  # it concerns the recipe's own model, and is raised when that is loaded
         return
     require_stateless(settings.algorithm, exchange, _SMALL, torch.zeros(_SMALL.numel), settings.local)
+
+
+def assign_auditors(auditors: Sequence[AuditorSettings], size: int) -> list[AuditorSettings]:
+    """Return the auditor of each of `size` clients.
+
+    Raises:
+        RecipeError: if a client has none or several, or two auditors have the same name.
+    """
+    for name, count in Counter(each.name.casefold() for each in auditors).items():
+        if count > 1:
+            raise RecipeError(
+                f"`auditors` in [privacy] has `{name}` {count} times", "list all its `clients` in one entry"
+            )
+    found: dict[int, AuditorSettings] = {}
+    for auditor in auditors:
+        for client in range(size) if auditor.clients is None else auditor.clients:
+            if client >= size:
+                raise RecipeError(
+                    f"auditor `{auditor.name}` has client {client}, but the clients are 0 to {size - 1}",
+                    "correct its `clients` in [privacy]",
+                )
+            if found.setdefault(client, auditor) is not auditor:
+                raise RecipeError(
+                    f"client {client} has two auditors, `{found[client].name}` and `{auditor.name}`",
+                    "list it in the `clients` of one of them, in [privacy]",
+                )
+    for client in range(size):
+        if client not in found:
+            raise RecipeError(
+                f"client {client} has no auditor, so that its forgeries would pass",
+                "add it to the `clients` of one of the `auditors` in [privacy]",
+            )
+    return [found[client] for client in range(size)]
 
 
 def require_sent_forgeries(exchange: Exchange) -> None:
@@ -181,7 +274,8 @@ def require_data(training: Training, size: int) -> None:
     if training.size != size:
         raise RunError(
             "`audits` recompute replies from the clients' own samples, which this server does not have",
-            "leave out `audits`; simulations, and `quorate run --workers N`, have all data in one place",
+            "leave out `audits`, or add `secure_aggregation` and `auditors` to [privacy] for `quorate federation"
+            " serve`; simulations, and `quorate run --workers N`, have all data in one place",
         )
 
 

@@ -43,6 +43,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.federated.openings import Openings
     from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
 BUFFERS = "buffers"
@@ -88,6 +89,7 @@ class Client:
         replicated: each client has all training data, whatever its shard.
         withholds_loss: an update says nothing about the training loss.
         withholds_measures: an update says nothing about the quality of the model that the client has received.
+        openings: attaches to each protected update what the client's auditor needs; None: there are no such audits.
     """
 
     training: Training
@@ -102,6 +104,7 @@ class Client:
     replicated: bool = False
     withholds_loss: bool = False
     withholds_measures: bool = False
+    openings: Openings | None = None
 
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
@@ -194,6 +197,8 @@ class Client:
             return RunError("the server asks for secure aggregation, which this client's recipe has not")
         try:
             own = self._participant(task.client, task.request.round)
+            if self.openings is not None:
+                return task.memory, self.openings.reply(self.protected, task.request, own)
             return task.memory, self.protected.reply(task.request, own)
         except QuorateError as error:
             return error
@@ -419,7 +424,8 @@ class Client:
             numbers |= self._measured(task) if self._measures and not self.withholds_measures else {}
             if self.protected is not None:
                 own = self._participant(client, request.round)
-                messages, numbers = self.protected.protect(messages, numbers, request, own)
+                protect = self.protected.protect if self.openings is None else partial(self.openings.protect, self)
+                messages, numbers = protect(messages, numbers, request, own)
         except QuorateError as error:
             return error
         return (
@@ -486,6 +492,11 @@ def client_of(
         )
     local = LocalSettings(chosen["optimizer"], chosen["epochs"], chosen["batch"])
     chosen["algorithm"].check(local, training.layout)
+    openings, privacy = None, privacy_of(uplink)
+    if chosen.get("audits") and privacy is not None and privacy.protocol is not None:
+        from quorate.federated.openings import Openings  # needs `cryptography`
+
+        openings = Openings(chosen["tolerance"])
     return Client(
         training,
         chosen["algorithm"],
@@ -496,6 +507,7 @@ def client_of(
         chosen.get("learning_rate", constant),
         chosen.get("held_out", 0.0),
         participants,
+        openings=openings,
     )
 
 

@@ -13,7 +13,7 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.audits import audits_of
+from quorate.federated.audits import audits_of, make_upload_audits
 from quorate.federated.client import Client
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts
@@ -77,7 +77,12 @@ class ClientManager:
             if protected is None
             else SecureRounds(server, protected, settings.patience, most or replies, discounted, self._accept_or_reject)
         )
-        self._audits = audits_of(server, clients, settings.audits / replies, settings.tolerance)
+        share = settings.audits / replies
+        self._audits = (
+            audits_of(server, clients, share, settings.tolerance)
+            if self._secure is None
+            else make_upload_audits(server, clients, share, self._secure)
+        )
         self._round = 0
         noted = None if self._secure is None else server.noted(ATTEMPT)
         self._anew: tuple[int, int] = tuple(json.loads(noted or "[0, 0]"))  # a round, and how often it has begun anew
@@ -392,9 +397,14 @@ class ClientManager:
         try:
             forgery = None if self._audits is None else self._audits.find_forgery(reply)
         except QuorateError as failure:
-            self._server.refuse(reply, f"it can't be recomputed: {failure.problem}")
+            if self._secure is not None and isinstance(failure, RunError):  # an auditor stays away
+                raise
+            why = f"it can't be recomputed: {failure.problem}"
+            self.client_failed(ClientFailure(reply.client, reply.round, why))
+            self._server.refuse(reply, why)
             return False
         if forgery is not None:
+            self.client_failed(ClientFailure(reply.client, reply.round, f"excluded: {forgery}", malicious=True))
             self.excluded.add(reply.client)
             self._server.refuse(reply, forgery, malicious=True, final=True)
             return False

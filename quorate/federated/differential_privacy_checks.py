@@ -163,7 +163,10 @@ def _check_examples(settings: RoundSettings, chosen: PrivacySettings) -> None:
             'name = "uniform" in [selection]',
         )
     if settings.audits:
-        raise RecipeError("`audits` can't recompute updates with random noise", "audits = 0")
+        raise RecipeError(
+            "`audits` can't recompute updates with random noise",
+            'audits = 0; or `clip_norm` and noise = "central" in [privacy] in place of DP-SGD',
+        )
 
 
 def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: PrivacySettings) -> None:
@@ -205,7 +208,9 @@ def _check_clients(
             'noise = "distributed" in [privacy], which needs less noise; or secure_aggregation = false',
         )
     if settings.audits and chosen.noise in ("local", "distributed"):
-        raise RecipeError("`audits` can't recompute updates with random noise", "audits = 0")
+        raise RecipeError(
+            "`audits` can't recompute updates with random noise", 'audits = 0, or noise = "central" in [privacy]'
+        )
     if late and chosen.noise in ("central", "distributed"):
         raise RecipeError(
             f'a sum with late updates may hold two of a client, but noise = "{chosen.noise}" protects only one',

@@ -85,8 +85,6 @@ def check_privacy(
         raise RecipeError(error.problem, _typed(protocol, error.hint, (size, cohort, least))) from error
     FixedPoint(privacy.settings.bits, 1.0, size * MAX_WEIGHT if late else cohort)
     _check_weights(exchange, settings.algorithm)
-    if settings.audits:
-        raise RecipeError("`audits` recompute single updates, which secure aggregation hides", "audits = 0")
     selection = getattr(settings.selection, "func", settings.selection)
     if getattr(selection, "__name__", "") == "power_of_choice":
         raise RecipeError(

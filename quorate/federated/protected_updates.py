@@ -34,6 +34,8 @@ from quorate.training.training import Training
 
 NAME, WEIGHT = "protected", "weight"
 """Names of the protected updates in a reply, and of its weight in the sum, in [0, 1]."""
+OPENING = "opening"
+"""Name of what a reply holds for the client's auditor; see `quorate.federated.openings`."""
 TERMS, UNIT, ATTEMPT, BUFFER_WORDS = "terms", "weight_unit", "attempt", "buffer_words"
 """Numbers of a training request: the largest number of updates in the sum, times their largest weight; the weight that
 counts as 1; if the round has begun anew, how often; and, if there are running statistics, the words for each."""
@@ -126,6 +128,10 @@ class ProtectedUpdates:
         count = sum(part.numel() for message in self._encoded.values() for part in message) - buffers
         others = self._numbers + MultiplePrecision.words * buffers
         return torch.empty(count, dtype=DTYPES[self.settings.bits]), torch.empty(others, dtype=torch.int32)
+
+    def split_others(self, others: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the numbers in the second tensor of `words`, and the digits (words, k) of the running statistics."""
+        return others[: self._numbers], others[self._numbers :].view(MultiplePrecision.words, -1)
 
     @cached_property
     def announcement(self) -> Mapping[str, Message]:

@@ -63,8 +63,8 @@ class RoundSettings:
         gathering: seconds that the first round waits for enough clients, from when the first one is present; so does
             any round in which no client was present. A restarted server waits as long for the clients that it knew.
         patience: seconds without any client, or any reply, after which the run ends with an error.
-        audits: expected number of replies of a round that the server recomputes; a client whose reply was forged is
-            excluded from the run.
+        audits: expected number of replies of a round that are recomputed: by the server or, with secure aggregation, by
+            the client's auditor. A client whose reply was forged is excluded from the run.
         tolerance: 0: an audited reply must equal the recomputed one bit by bit, as it does on machines of one kind;
             else the largest relative error of an update, rounding errors of the local steps apart.
 

@@ -78,6 +78,8 @@ class SecureRounds:
         self._announcement: Mapping[str, Message] = {}
         self._last: tuple[Mapping[str, Message], Mapping[str, Message]] | None = None
         self._reasons: list[str] = []
+        self.on_phase: Callable[[Phase, Replies], None] = lambda phase, replies: None
+        """Is called with each phase of the protocol, and the replies to it."""
         self._keys: dict[str, float] | None = None  # of clients, as the others know them
         self._cards: dict[str, str] = {}  # of clients whose keys have changed
         self._informed: dict[int, float] = {}  # the keys of clients that know all cards
@@ -290,6 +292,7 @@ class SecureRounds:
                 phase = steps.send(replies)  # type: ignore[arg-type]
                 await self._introduce(round)
                 replies = await self._carry_out(phase, round)
+                self.on_phase(phase, replies)
         except StopIteration as end:
             result: T = end.value
             return result

@@ -43,7 +43,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
-    check_audits(settings, exchange)
+    check_audits(settings, exchange, size)
     check_privacy(exchange, settings, size, buffer, late=True, key="buffer")
     private = check_differential_privacy(exchange, settings, late=True)
     require_averaging(settings.algorithm, "`fed_buff` aggregates replies of any rounds")

@@ -50,7 +50,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
-    check_audits(settings, exchange)
+    check_audits(settings, exchange, size)
     if not 1 <= cohort <= size:
         raise RecipeError(f"`cohort` is a number of the {size} clients, at least 1; got {cohort}", f"cohort = {size}")
     if over_selection < 0:
@@ -334,7 +334,7 @@ class Round:
     def _replace_excluded(self) -> None:
         """Select one client more, if one is present that has received no request in this round."""
         new = self.clients.candidates(self.settled | self.pending | self.attempts.keys())
-        if new and not self.policy.drawn:
+        if new and not self.policy.drawn and not self.closed:
             self._select(new, 1)
 
     def _take(self, reply: Reply | ClientFailure) -> None:

@@ -129,7 +129,6 @@ def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):
         ),
         ({"codec": [{"name": "top_k"}]}, "reveals the sum of the encoded updates only"),
         ({"program": {"cohort": 2}}, "a sum of 2 updates would reveal them, and `min_clients` is 3"),
-        ({"program": {"audits": 1.0}}, "`audits` recompute single updates"),
         ({"selection": {"name": "power_of_choice"}}, "selects clients by their losses"),
         ({"program": {"late": "buffer"}, "privacy": {"secure_aggregation": "pairwise"}}, "cancel within one round"),
         ({"privacy": {"secure_aggregation": {"name": "key_holders", "holders": 9}}}, "number of the 6 clients"),

@@ -101,6 +101,10 @@ class FederationSimulator:
         self._notes: dict[str, str] = {}
         self.backlog = Backlog()
         self._excluded: set[int] = set()
+        if clients.openings is not None:
+            from quorate.federated.upload_auditor import SimulatedAuditors  # needs `cryptography`
+
+            self.auditors = SimulatedAuditors(clients)
 
     def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
         """Run the program to its end.

@@ -114,6 +114,7 @@ async def listening(
     settings: FederationSettings,
     address: str,
     reply: Reply | None = None,
+    streams: Mapping[str, Serve] | None = None,
 ) -> AsyncIterator[int]:
     """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
 
@@ -121,18 +122,20 @@ async def listening(
         serve: is called with each client's stream.
         clients: their number.
         reply: answers the questions of clients before they take part; None: there are none.
+        streams: serves the streams of others than clients, by the name of their method.
 
     Raises:
         RunError: if the server can't listen at the address.
     """
     others = {} if reply is None else {questions.METHOD: questions.handler(identity, reply)}
+    others |= {name: grpc.stream_stream_rpc_method_handler(each) for name, each in (streams or {}).items()}
     if (shared := _SHARED.get()) is not None:
         async with shared.serving(serve, others) as port:
             yield port
         return
     handlers = {METHOD: grpc.stream_stream_rpc_method_handler(serve), **others}
     own = grpc.method_handlers_generic_handler(SERVICE, handlers)
-    async with _started(own, 2 * clients + 16, identity, settings, address) as port:
+    async with _started(own, (2 + len(streams or {})) * clients + 16, identity, settings, address) as port:
         yield port
 
 

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 
@@ -45,6 +45,9 @@ from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
+
+if TYPE_CHECKING:
+    from quorate.engines.grpc.auditor_sessions import AuditorSessions
 
 T = TypeVar("T")
 _RECONNECT_SECONDS = 2.0  # at the end of a run, for clients that have just been disconnected
@@ -157,6 +160,8 @@ class FederationServer(StoredRounds):
         self._contributions = Contributions(samples or {}, store.accepted(), _registration)
         self.participant: Callable[[int], int | None] = lambda client: None
         """Returns to whom a registration belongs: equal numbers mean the same participant. None: to itself only."""
+        self.auditors: AuditorSessions | None = None
+        """The auditors of masked updates, if the recipe has such audits."""
         self.places = Places(self.sessions, store, violations or {})
         clients = self.sessions.clients
         for client, id in store.last_accepted().items():
@@ -356,6 +361,14 @@ class FederationServer(StoredRounds):
         self._loop.call_soon_threadsafe(call)
         return future.result(timeout)
 
+    def block_until(self, condition: Callable[[], bool], until: float) -> bool:
+        """Block the program's thread until a condition on the sessions holds; return False if `until` passes first.
+
+        Raises:
+            RunError: if the run is stopped.
+        """
+        return asyncio.run_coroutine_threadsafe(self._wait(condition, until), self._loop).result()
+
     # On the event loop.
 
     async def _wait(self, condition: Callable[[], bool], until: float) -> bool:
@@ -428,6 +441,8 @@ class FederationServer(StoredRounds):
     async def end_run(self, measures: Mapping[str, float | None]) -> None:
         """Inform all clients of the run's end; see `broadcast_end`."""
         self._finished = True
+        if self.auditors is not None:
+            await self.auditors.end_run()
         await broadcast_end(self.sessions, self._store, measures, self._rules.settings)
 
 

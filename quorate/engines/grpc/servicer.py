@@ -6,7 +6,7 @@ Everything here runs on the event loop.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from itertools import chain
 from typing import Any
@@ -22,7 +22,7 @@ from quorate.engines.grpc.admission import (
     version_problem,
 )
 from quorate.engines.grpc.data_comparison import compared
-from quorate.engines.grpc.listener import listening
+from quorate.engines.grpc.listener import Serve, listening
 from quorate.engines.grpc.protocol import (
     ALIVE,
     FROM_CLIENTS,
@@ -270,9 +270,16 @@ def _seconds(text: str) -> float:
 
 @asynccontextmanager
 async def grpc_server(
-    sessions: ClientSessions, identity: ServerIdentity, rules: SessionRules, address: str
+    sessions: ClientSessions,
+    identity: ServerIdentity,
+    rules: SessionRules,
+    address: str,
+    streams: Mapping[str, Serve] | None = None,
 ) -> AsyncIterator[int]:
     """Serve clients at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+
+    Args:
+        streams: serves the streams of others than clients, by the name of their method.
 
     Raises:
         RunError: if the server can't listen at the address.
@@ -281,7 +288,7 @@ async def grpc_server(
     reply = None if answer is None else (lambda number, question: answer)
     async with (
         sessions.peers.refusing(lambda: _excluded(sessions, identity)),
-        listening(serve, len(sessions.clients), identity, rules.settings, address, reply) as port,
+        listening(serve, len(sessions.clients), identity, rules.settings, address, reply, streams) as port,
     ):
         yield port
 

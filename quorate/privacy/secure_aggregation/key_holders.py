@@ -172,7 +172,8 @@ class KeyHolders:
         content += b"".join(struct.pack("<I", holder[0]) for holder in holders)
         content += b"".join(hashlib.sha256(label + seed).digest() for seed in seeds)
         for place, holder in enumerate(holders):
-            content += seal(b"".join(seeds[group] for group in groups.of(place)), holder[1], label)
+            held = b"".join(seeds[group] for group in groups.of(place))
+            content += seal(held, holder[1], label, own.random(KEY_BYTES))  # an auditor repeats `own.random`
         return (*words, _to_tensor(content + own.signer.sign(label + content)))
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:

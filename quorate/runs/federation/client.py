@@ -37,6 +37,7 @@ from quorate.runs.federation.agreement import (
     protection_of,
     require_common_scale,
 )
+from quorate.runs.federation.auditor_keys import address_openings
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agreed, is_settled
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
@@ -237,7 +238,7 @@ async def run_with_task(
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
     clients = client_of(recipe.program, training, exchange, recipe.workers, participants)
-    clients = gate.admit(recipe, clients, identity.number, shard)
+    clients = gate.admit(recipe, address_openings(clients, recipe, identity.number), identity.number, shard)
 
     folders = list[Path]()
 

@@ -24,7 +24,8 @@ def described(recipe: Recipe, about: str) -> list[tuple[str, str]]:
         return _left_out(recipe)
     if about == "readers":
         informed = readers(recipe, recipe.workers).items()
-        return [("" if place else "who can read", f"{who}: {what}") for place, (who, what) in enumerate(informed)]
+        lines = [("" if place else "who can read", f"{who}: {what}") for place, (who, what) in enumerate(informed)]
+        return lines + _describe_auditors(recipe)
     if about == "noise" and recipe.privacy.noise_multiplier > 0:
         return [("epsilon", epsilon_of_clients(recipe))]
     return []
@@ -72,6 +73,24 @@ def without_effect(recipe: Recipe) -> list[str]:
             " `min_clients = 3` in [privacy] prevents it"
         )
     return found
+
+
+def _describe_auditors(recipe: Recipe) -> list[tuple[str, str]]:
+    """Return the lines on who audits masked updates, and on the forgeries that pass."""
+    program, auditors = recipe.program.keywords, recipe.privacy.auditors
+    if not (recipe.privacy.secure_aggregation and program.get("audits")):
+        return []
+    named = ", ".join(f"`{each.name}`" for each in auditors or ())
+    size = "none, as it is compared bit by bit"
+    if tolerance := program.get("tolerance"):
+        size = f"up to {tolerance:g} of its length, besides rounding, and one unit of the encoding in each entry"
+    return [
+        ("auditors", named or "one for all clients here; `quorate federation serve` needs `auditors` in [privacy]"),
+        ("forgeries that pass", f"of an audited update: {size}"),
+        ("", "any, of an update that is not drawn, or whose auditor colludes with the client"),
+        ("", "any, in what key holders or neighbours send to remove the masks: that is not audited"),
+        ("security review", "no third party has audited this protocol or its code"),
+    ]
 
 
 def _left_out(recipe: Recipe) -> list[tuple[str, str]]:

@@ -30,8 +30,9 @@ def require_federated(recipe: Recipe) -> None:
 
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return the largest tensors that replies may have, by the kind of request."""
-    if clients.protected is not None:
-        return clients.protected.reply_like
+    if (protected := clients.protected) is not None:
+        opening = {} if clients.openings is None else clients.openings.describe(protected)
+        return lambda kind: {**protected.reply_like(kind), **(opening if kind == "train" else {})}
     training = clients.training
     likes = clients.algorithm.says(training.initial(), training.layout)
     train = {name: clients.uplink.emits(like) for name, like in likes.items()}

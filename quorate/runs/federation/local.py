@@ -15,6 +15,7 @@ from typing import Any
 
 from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
+from quorate.core.settings import AuditorSettings
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
@@ -22,8 +23,11 @@ from quorate.network.addresses import format_address
 from quorate.network.background import start_task
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.privacy.secure_aggregation._vaults import identity as load_client_key
 from quorate.runs import run_folder
 from quorate.runs.federation import roles
+from quorate.runs.federation.auditor import AuditedClient, run_auditor
+from quorate.runs.federation.auditor_keys import has_auditors, load_auditor_key
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.operators import ENGINE, Ports
 from quorate.runs.federation.server import run_server
@@ -31,6 +35,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 
 _LOCAL = "127.0.0.1"
+_AUDITOR = "auditor"  # its name, and its folder in that of the run
 _VOLUNTEERS = "quorate.volunteers.server"  # found by name: it stands above `runs`, and resumes its own runs
 _START_SECONDS = 120.0  # at most, until the server listens and its clients are connected
 _POLL_SECONDS = 0.05
@@ -78,7 +83,8 @@ def resume_server(where: Path, progress: Progress | None = None) -> dict[str, An
 def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
     """Start a server and its clients on this machine, which communicate over TLS, and wait for the end of the run.
 
-    Client i has shard i of the data, as in a simulation, and the result is the simulation's.
+    Client i has shard i of the data, as in a simulation, and the result is the simulation's. Masked updates are
+    audited by one more process, whichever `auditors` the recipe names.
 
     Args:
         show: whether the server draws a table of its rounds.
@@ -88,13 +94,24 @@ def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
         provisioning.init(identities, "local", [_LOCAL])
         for number in range(size):
             provisioning.invite(identities, f"client-{number}")
+        is_audited = has_auditors(run_folder.recipe_of(where))
+        if is_audited:
+            provisioning.invite(identities, _AUDITOR)
+            _create_keys(where, size)
         commands = [
             [sys.executable, "-m", "quorate", "federation", "member", str(where), str(number), private]
-            for number in range(size + 1)
+            for number in range(size + 1 + is_audited)
         ]
         commands[size] += ["--show"] if show else []
         launch(commands, Path(private), may_leave=range(size))
     return dict(run_folder.read(where)["result"])
+
+
+def _create_keys(where: Path, size: int) -> None:
+    """Create the keys of the auditor and of its clients, unless the run has them, before any process reads them."""
+    for home in (where / _AUDITOR, *(where / "clients" / str(number) for number in range(size))):
+        home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        load_auditor_key(home) if home.name == _AUDITOR else load_client_key(home)
 
 
 @asynccontextmanager
@@ -104,6 +121,8 @@ async def _all_connected(server: FederationServer) -> AsyncIterator[None]:
     watching = start_task(_end_with_clients(server), "check for ended clients")
     clients = server.sessions.clients  # in a resumed run, some may be excluded, or have a request since before
     while any(each.stream is None and each.excluded is None for each in clients) and time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_SECONDS)
+    while server.auditors is not None and not server.auditors.are_connected and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)
     try:
         yield
@@ -122,12 +141,15 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
     """Run one process of `run_locally`.
 
     Args:
-        number: the client's, or the number of clients for the server.
+        number: the client's, the number of clients for the server, or one more for the auditor.
         private: a folder with the identities, where the server writes its port.
     """
     recipe, facts = run_folder.recipe_of(where), run_folder.read(where)
     data = Path(facts["data"]) if facts["data"] else None
     port_file = private / "port"
+    if has_auditors(recipe):
+        auditor = AuditorSettings(name=_AUDITOR, key=load_auditor_key(where / _AUDITOR).public.hex())
+        recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"auditors": (auditor,)}))
     if number == recipe.workers:
 
         def listening(port: int) -> None:
@@ -147,13 +169,21 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
             )
         )
         return
-    client = ClientIdentity.load(private / "federation" / "invitations" / f"client-{number}.json")
+    name = _AUDITOR if number > recipe.workers else f"client-{number}"
+    client = ClientIdentity.load(private / "federation" / "invitations" / f"{name}.json")
     deadline = time.monotonic() + _START_SECONDS
     while not port_file.exists():
         if time.monotonic() > deadline:
             raise RunError(f"client {number}: the server has not started within {_START_SECONDS:g} seconds")
         time.sleep(_POLL_SECONDS)
     client = replace(client, addresses=(format_address(_LOCAL, int(port_file.read_text())),))
+    if number > recipe.workers:
+        keys = [load_client_key(where / "clients" / str(each)).public.hex() for each in range(recipe.workers)]
+        audited = [
+            AuditedClient(number=each, key=key, data=data, part=f"{each}/{len(keys)}") for each, key in enumerate(keys)
+        ]
+        asyncio.run(run_auditor(client, recipe, where / _AUDITOR, audited, log=lambda text: None))
+        return
     home, part = where / "clients" / str(number), (number, recipe.workers)
     with suppress(ClientRejected):  # an excluded client must not stop the others
         asyncio.run(run_client(client, recipe, home, data=data, part=part, log=lambda text: None, saves_model=False))

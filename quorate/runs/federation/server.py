@@ -15,6 +15,8 @@ from typing import Any
 from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.log import Problem
+from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
+from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
 from quorate.engines.grpc.protocol import Refusal, differing
 from quorate.engines.grpc.questions import Answer
@@ -39,6 +41,7 @@ from quorate.runs.federation.agreement import (
     protection_of,
     require_common_scale,
 )
+from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
 from quorate.runs.federation.description import expected, without_effect
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
@@ -189,6 +192,8 @@ async def run_server(
             and the run can be resumed.
     """
     require_federated(recipe)
+    if has_auditors(recipe):
+        list_auditors(recipe)  # or say now that the recipe names none
     if not is_settled(recipe):
         if (where / "run.json").exists():
             recipe = recipe.with_task(settled_of(run_folder.recipe_of(where)))
@@ -207,6 +212,7 @@ async def run_server(
     for warning in without_effect(recipe):
         log(Problem(warning))
     audited = bool(recipe.program.keywords.get("audits")) and not recipe.plan(recipe.workers).replicated_data
+    audited = audited and not has_auditors(recipe)
     training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
     for line in expected(recipe, training):
@@ -327,7 +333,12 @@ async def _serve(
                 rounds=recipe.program.keywords.get("rounds", recipe.steps),
                 samples=facts.get("samples"),
             )
-            async with grpc_server(server.sessions, identity, rules, address) as port:
+            if clients.openings is not None:
+                tolerance, patience = clients.openings.tolerance, recipe.program.keywords["patience"]
+                auditors, settled = list_auditors(recipe), settled_of(recipe)
+                server.auditors = AuditorSessions(server, identity, rules, auditors, tolerance, patience, settled)
+            streams = {} if server.auditors is None else {AUDIT: server.auditors.serve}
+            async with grpc_server(server.sessions, identity, rules, address, streams) as port:
                 on_listening(port)
                 async with companion(server) if companion is not None else nullcontext():
                     parameters = await server.run(rounds.program)

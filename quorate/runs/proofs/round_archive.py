@@ -18,7 +18,7 @@ from quorate.core.messages import Message, Ragged, size_in_bytes
 from quorate.core.trees import Tree, branch, leaf
 from quorate.federated import InMemoryReply, Reply
 from quorate.federated.client import Client
-from quorate.federated.protected_updates import NAME
+from quorate.federated.protected_updates import NAME, OPENING
 from quorate.federated.round_log import Publish
 from quorate.network.serialization import load_tree, save_tree
 from quorate.proofs.commitments import CLIENT_FILE, Commitments, CommittedRound, accepted_reply
@@ -59,7 +59,7 @@ def client_log_writer(run: Path, how: str, clients: Client) -> Callable[[Reply],
 def update_names(clients: Client) -> list[str]:
     """Return the names of the updates in every reply."""
     if clients.protected is not None:
-        return [NAME]
+        return [NAME] if clients.openings is None else sorted([NAME, OPENING])
     return sorted(clients.algorithm.says(clients.training.initial(), clients.training.layout))
 
 

@@ -11,6 +11,8 @@ _OF_DP_SGD = "each client's update, with noise that hides single examples, and i
 _SHARED = "the training data, which each client has, and the model"
 _TRAFFIC = "addresses, times and sizes of messages: connections use TLS"
 MEASURES = "; after the training, how well the model fits each client's data (`clients = 0` in [comparison]: not)"
+_WITH_AUDITOR = "the data and updates of its clients, and so the sum of the other clients' updates"
+_WITH_NEIGHBORS = f"{_WITH_AUDITOR}; each of its clients also counts as a neighbour that colludes"
 _MODEL = "the global model; two successive ones differ by the sum of the updates"
 
 
@@ -32,6 +34,10 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
             found["server"] = f"with noise: {found['server']}"
         if recipe.privacy.min_clients == 2:
             model += ": in a round of two clients, each can compute the other's update"
+        if recipe.program.keywords.get("audits"):
+            found["server"] += "; whether an auditor confirms an update"
+            found["a client's auditor"] = "that client's data and updates, and the global model"
+            found["an auditor with the server"] = _WITH_NEIGHBORS if privacy.protocol.per_round else _WITH_AUDITOR
         if recipe.compares_clients:
             found["server"] += MEASURES
     else:

@@ -1,4 +1,4 @@
-"""A recipe from a stranger may neither run code nor read files outside the data folder."""
+"""A recipe from a stranger may not run code, read files outside the data folder, or choose an auditor."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PATHS = tuple(f"task.{key}" for key in ("file", "folder", "test_file", "test_fo
 
 
 def require_harmless(text: str) -> None:
-    """Refuse a recipe that names code or files of its own; it is not resolved, as this would import the code.
+    """Refuse a recipe that names code, files or auditors of its own; resolving it would import the code.
 
     Args:
         text: TOML.
@@ -41,6 +41,9 @@ def require_harmless(text: str) -> None:
         raise RunError(f"the recipe runs code of its own: {place} = {value[:100]!r}", _HINT)
     for place, value in files_outside(whole):
         raise RunError(f"the recipe names a file outside the data folder: {place} = {value[:100]!r}", _HINT)
+    privacy = whole.get("privacy")
+    if isinstance(privacy, Mapping) and privacy.get("auditors"):
+        raise RunError("the recipe names `auditors` in [privacy], who could read this client's masked updates", _HINT)
     task = whole.get("task", {})
     if not isinstance(task, Mapping):
         raise RunError("the recipe's [task] is not a table")

@@ -20,6 +20,7 @@ from quorate.federated import InMemoryReply
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
+from quorate.federated.protected_updates import OPENING
 from quorate.federated.remote_evaluation import WITHHELD
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.secure_aggregation import KINDS, Refused
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 
 SECURE_AGGREGATION, OWN_NOISE, SERVER_NOISE = "secure aggregation", "noise of this site", "noise of the server"
 """What may protect a message, as the list of sent messages names it."""
+OPENED = "an opening that only this site's auditor can read"
+"""What a masked update carries besides, if the training has audits."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +121,8 @@ class SiteGate(ExitGate):
             weak := next(violations.of_protocol(protected.protocol, clients.size, rules), "")
         ):
             raise RuleBroken(weak)
+        if clients.openings is not None and (auditor := (clients.openings.auditor or b"").hex()) not in rules.auditors:
+            raise RuleBroken(violations.describe_auditor(auditor))
         if is_counting(recipe):
             self._clients, self._usage, self._counts_are_paid = clients, self._rows, False
             return clients
@@ -180,7 +185,9 @@ class SiteGate(ExitGate):
             # This ends no training: a later request may allow more steps.
             self._require_people(people, f"the update of round {task.request.round + 1} would rest on", Refused)
         memory, reply = compute(task)
-        is_masked = self._clients.protected is not None and reply.messages.keys() == {PROTECTED}
+        is_opened = self._clients.openings is not None  # to the auditor that `admit` has checked
+        allowed = {PROTECTED, OPENING} if is_opened else {PROTECTED}
+        is_masked = self._clients.protected is not None and reply.messages.keys() == allowed
         if self._rules.secure_aggregation and not is_masked:
             raise RuleBroken(violations.UNPROTECTED)
         if self._counts_are_paid is None:
@@ -189,7 +196,8 @@ class SiteGate(ExitGate):
             protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()
         else:
             protection, self._counts_are_paid = self._pay(), True
-        self.last = Passage(people, (SECURE_AGGREGATION, *protection) if is_masked else protection)
+        masking = (SECURE_AGGREGATION, OPENED) if is_opened else (SECURE_AGGREGATION,)
+        self.last = Passage(people, (*masking, *protection) if is_masked else protection)
         return memory, reply
 
     def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:

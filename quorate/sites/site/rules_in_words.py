@@ -39,6 +39,8 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "The server must not be able to read this site's own updates (secure aggregation)."
     else:
         yield "The server may read this site's own updates, from which data can sometimes be reconstructed."
+    if rules.auditors:
+        yield f"Auditors with these public keys may read this site's own updates: {_listed(rules.auditors)}."
     for limit, during in ((rules.epsilon_total, "All trainings together"), (rules.epsilon_year, "Those of 365 days")):
         if limit is not None:
             yield f"{during} may reveal an epsilon of {limit:g} at most (differential privacy, delta {rules.delta:g})."

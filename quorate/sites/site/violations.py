@@ -100,7 +100,15 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
     if (private := privacy_of(recipe.exchange)) is not None and private.protocol is not None:
         yield from of_protocol(private.protocol, recipe.workers, rules)
+    auditors = privacy.auditors or ()  # which of them is this site's, the gate checks when it knows the site's number
+    if auditors and not any(each.key in rules.auditors for each in auditors):
+        yield describe_auditor(auditors[0].key) if len(auditors) == 1 else "`auditors` lists none of the recipe's"
     yield from _epsilon(recipe, rules, spent)
+
+
+def describe_auditor(key: str) -> str:
+    """Return why a site opens no update to the auditor with a public key."""
+    return f"`auditors` does not list the key {key}, whose owner could read this site's updates"
 
 
 def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:

@@ -1,0 +1,88 @@
+"""The commands `quorate federation key` and `audit`, for audits under secure aggregation."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from quorate.cli.federation_identity import require_installed, write_output
+from quorate.cli.options import INTERRUPTED, Proxy, RecipeFile, Seed, err_console
+from quorate.core.log import dated
+
+Bundle = Annotated[
+    Path, typer.Argument(help="The bundle that `quorate federation invite` has created.", show_default=False)
+]
+Home = Annotated[
+    Path | None, typer.Option(help="Folder of the private key. Default: one beside the bundle.", show_default=False)
+]
+
+
+def key(
+    bundle: Bundle,
+    auditor: Annotated[bool, typer.Option("--auditor", help="Print the key of an auditor, not of a client.")] = False,
+    home: Home = None,
+) -> None:
+    """Print the public key of a client, for its auditor, or that of an auditor, for `auditors` in [privacy]."""
+    require_installed()
+    from quorate.network.identity.credentials import ClientIdentity
+    from quorate.privacy.secure_aggregation._vaults import identity
+    from quorate.runs.federation.auditor_keys import load_auditor_key
+    from quorate.runs.federation.home import private_home
+
+    ClientIdentity.load(bundle)
+    folder = _choose_home(bundle, home)
+    with private_home(folder):
+        write_output((load_auditor_key(folder) if auditor else identity(folder)).public.hex())
+
+
+def audit(
+    bundle: Bundle,
+    recipe: RecipeFile,
+    clients: Annotated[
+        Path,
+        typer.Option(
+            help="TOML file with a table [[client]] for each client: its `number`, its public `key`, and the folder"
+            " with the copy of its `data`.",
+            show_default=False,
+        ),
+    ],
+    home: Home = None,
+    give_up: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS", min=0, help="Exit after so long without contact with the server. Default: never."
+        ),
+    ] = None,
+    proxy: Proxy = None,
+    seed: Seed = None,
+) -> None:
+    """Run an auditor: it recomputes masked updates from copies of the clients' data, and tells the server yes or no."""
+    require_installed()
+    from quorate.network.identity.credentials import ClientIdentity
+    from quorate.network.proxy import use_proxy
+    from quorate.network.signals import run_until_signal
+    from quorate.runs import run as runs
+    from quorate.runs.federation.auditor import read_clients, run_auditor
+    from quorate.runs.federation.home import private_home
+    from quorate.tasks.data import readable
+
+    use_proxy(proxy)
+    identity, chosen, listed = ClientIdentity.load(bundle), runs.load_recipe(recipe, seed, None), read_clients(clients)
+    folder = _choose_home(bundle, home)
+    try:
+        with private_home(folder), readable():
+            run_until_signal(run_auditor(identity, chosen, folder, listed, give_up=give_up, log=_log))
+    except KeyboardInterrupt:
+        _log("disconnected; the same command reconnects")
+        raise typer.Exit(INTERRUPTED) from None
+    write_output("the run is finished")
+
+
+def _choose_home(bundle: Path, home: Path | None) -> Path:
+    return home or bundle.with_name(f"{bundle.stem}-home")
+
+
+def _log(text: str) -> None:
+    err_console.print(dated(text), markup=False, soft_wrap=True)

@@ -1,0 +1,166 @@
+"""An auditor's connection to a federation's server: it dials out, receives masked uploads, and answers yes or no."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+import torch
+
+from quorate.core.errors import RunError
+from quorate.core.messages import Message
+from quorate.core.settings import FederationSettings
+from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
+from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
+from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
+from quorate.engines.grpc.renewal import keep_valid
+from quorate.federated import InMemoryReply, Reply, Request
+from quorate.network.background import start_task
+from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
+from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.network.outage_log import OutageLog
+from quorate.network.serialization import byte_ranges, deserialize, mismatch
+
+_LOST = (
+    ServerUnreachable,
+    MalformedMessage,
+    grpc.RpcError,
+    grpc.aio.BaseError,
+    asyncio.InvalidStateError,
+    TimeoutError,
+)
+
+
+@dataclass(frozen=True)
+class AuditorRuntime:
+    """The computation of an auditor, independent of how its messages are sent.
+
+    Args:
+        hello: The fingerprints of its recipe.
+        keys: Its tolerance, and the public keys of its clients.
+        request_like: The shapes of a training request.
+        upload_like: The shapes of an upload.
+        confirm: Returns whether an upload is the recomputed reply to a request, given the client's transcript.
+    """
+
+    hello: Hello
+    keys: AuditorHello
+    request_like: Mapping[str, Message]
+    upload_like: Mapping[str, Message]
+    confirm: Callable[[Reply, Request, bytes], bool]
+
+
+class AuditorClient:
+    """The connection of one auditor to its server.
+
+    Args:
+        identity: The auditor's certificate, and the server's addresses.
+        load: Returns the auditor's computation, given the settings of the task that the server announces.
+        settings: The recipe's [federation].
+        log: Is called with each event, as a line of text.
+    """
+
+    def __init__(
+        self,
+        identity: ClientIdentity,
+        load: Callable[[Mapping[str, Any]], AuditorRuntime],
+        settings: FederationSettings,
+        log: Callable[[str], None],
+    ) -> None:
+        self._identity, self._load, self._settings, self._log = identity, load, settings, log
+        self._pool = ThreadPoolExecutor(1, "auditor", torch.set_num_threads, (1,))
+        self._last_contact, self._has_connected = time.monotonic(), False
+
+    async def run(self, give_up: float | None = None) -> None:
+        """Audit uploads until the run is finished.
+
+        Args:
+            give_up: The seconds without contact with the server after which to stop; None: never.
+
+        Raises:
+            QuorateError: if the server rejects this auditor or stays unreachable, or the task can't be loaded.
+        """
+        attempt, settings, outages = 0, self._settings, OutageLog(self._log)
+        renewing = start_task(keep_valid(self._identity, settings, self._log), "certificate renewal", self._log)
+        try:
+            while True:
+                contact_before, reasons = self._last_contact, list[str]()
+                for address in self._identity.addresses:
+                    try:
+                        return await self._connect(address)
+                    except _LOST as error:
+                        reasons.append(f"{address}: {reason_of(error)}")
+                if not self._has_connected and all(map(is_foreign, reasons)):
+                    raise not_valid(self._identity, reasons[-1])
+                attempt = 0 if self._last_contact > contact_before else attempt + 1
+                outages.failed(reasons[-1], self._last_contact, give_up)
+                if give_up is not None and (seconds := time.monotonic() - self._last_contact) >= give_up:
+                    raise RunError(
+                        f"the server has been unreachable for {seconds:.0f} seconds ({reasons[-1]})",
+                        "a larger --give-up",
+                    )
+                await back_off(attempt, settings.reconnect, settings.reconnect_most)
+        finally:
+            renewing.cancel()
+            self._pool.shutdown(wait=False, cancel_futures=True)
+
+    async def _connect(self, address: str) -> None:
+        """Open a stream, and answer the server until the run is finished."""
+        loop, stall = asyncio.get_running_loop(), self._settings.stall
+        async with open_channel(self._identity, address, channel_options(self._settings)) as channel:
+            call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
+            task, _ = await _receive(call, (AnnouncedTask,), stall)
+            assert isinstance(task, AnnouncedTask)
+            runtime = await loop.run_in_executor(self._pool, self._load, task.settled)
+            for message in (runtime.hello, runtime.keys):
+                await call.write(frame(message))
+            await _receive(call, (Welcome,), stall)
+            self._has_connected = True
+            self._log(f"connected to federation `{self._identity.federation}` as auditor `{self._identity.name}`")
+            try:
+                while isinstance(header := (await _receive(call, (AuditRequest, End)))[0], AuditRequest):
+                    if header.client not in runtime.keys.identities:
+                        raise MalformedMessage(f"an upload of client {header.client}, which has another auditor")
+                    broadcast = await _receive_tensors(call, header.request_tensors, runtime.request_like, stall)
+                    upload = await _receive_tensors(call, header.upload_tensors, runtime.upload_like, stall)
+                    request = Request(header.round, broadcast, header.request_numbers)
+                    reply = InMemoryReply(header.client, header.round, upload, header.upload_numbers)
+                    arguments = reply, request, bytes.fromhex(header.transcript)
+                    confirmed = await loop.run_in_executor(self._pool, runtime.confirm, *arguments)
+                    await call.write(frame(Verdict(confirmed=confirmed)))
+            finally:
+                self._last_contact = time.monotonic()
+
+
+async def _receive(
+    call: Any, expected: Sequence[type[MessageHeader]], timeout: float | None = None
+) -> tuple[MessageHeader, memoryview]:
+    """Return the server's next message, unless it is a refusal."""
+    header, content = await read_message(call, (*expected, Refusal), timeout)
+    if isinstance(header, Refusal):
+        if header.final:
+            raise ClientRejected(f"the server rejects this auditor: {header.why[:1000]}")
+        raise ServerUnreachable(header.why[:1000])
+    return header, content
+
+
+async def _receive_tensors(
+    call: Any, specs: Sequence[Spec], like: Mapping[str, Message], timeout: float
+) -> dict[str, Message]:
+    """Receive the tensors that a header has declared, if they have the shapes that the recipe gives them."""
+    if (problem := mismatch(specs, like)) is not None:
+        raise MalformedMessage(f"tensors that don't fit this auditor's task: {problem}")
+    content, received = torch.empty(byte_ranges(specs)[1], dtype=torch.uint8), 0
+    while received < len(content):
+        _, chunk = await _receive(call, (AuditChunk,), timeout)
+        if not 0 < len(chunk) <= len(content) - received:
+            raise MalformedMessage("other bytes than it has declared")
+        content.numpy().data[received : received + len(chunk)] = chunk
+        received += len(chunk)
+    return deserialize(specs, content)

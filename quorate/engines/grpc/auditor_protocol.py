@@ -1,0 +1,60 @@
+"""The messages between a federation's server and an auditor, on a stream that the auditor opens.
+
+The server begins with `AnnouncedTask`. The auditor loads the task, and sends `Hello` and `AuditorHello`; the server
+answers `Welcome` or `Refusal`. Then each `AuditRequest` is followed by `AuditChunk`s, and answered by a `Verdict`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from quorate.network.frames import Count, Digest, MessageHeader, Numbers, Specs
+
+METHOD = "Audit"
+
+
+class AnnouncedTask(MessageHeader):
+    """The settings of the task that the server has settled with its clients, such as a table's columns."""
+
+    kind = "task"
+    settled: dict[str, Any]
+
+
+class AuditorHello(MessageHeader):
+    """The tolerance in the auditor's recipe, and the public keys by which it knows its clients, by their numbers."""
+
+    kind = "auditor"
+    tolerance: float
+    identities: dict[Count, Digest]
+
+
+class AuditRequest(MessageHeader):
+    """A masked upload to recompute; the bytes of the client's request follow, and then those of the upload.
+
+    Args:
+        transcript: The digest of the keys and shares that the client has exchanged with its neighbours, if it has.
+    """
+
+    kind = "audit"
+    client: Count
+    round: Count
+    request_numbers: Numbers
+    request_tensors: Specs
+    upload_numbers: Numbers
+    upload_tensors: Specs
+    transcript: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")]
+
+
+class AuditChunk(MessageHeader):
+    """The next bytes of the tensors that an `AuditRequest` declares."""
+
+    kind = "bytes"
+
+
+class Verdict(MessageHeader):
+    """All that an auditor says about an upload."""
+
+    kind = "judged"
+    confirmed: bool

@@ -1,0 +1,72 @@
+"""The keys by which clients and their auditors know each other; they exchange them without the server."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from quorate.core.errors import DataError, RecipeError
+from quorate.core.files import read_bounded, require_private, sync_folder, write_atomically
+from quorate.core.keys import KEY_BYTES, Unsealer
+from quorate.core.settings import AuditorSettings
+from quorate.federated.audits import assign_auditors
+from quorate.federated.client import Client
+from quorate.runs.federation.common_task import settled_of
+from quorate.runs.recipe.recipe import Recipe
+
+
+def has_auditors(recipe: Recipe) -> bool:
+    """Return whether auditors recompute the replies of a recipe's clients, in place of the server."""
+    return bool(recipe.privacy.secure_aggregation and recipe.program.keywords.get("audits"))
+
+
+def list_auditors(recipe: Recipe) -> list[AuditorSettings]:
+    """Return the auditor of each client of a recipe that `has_auditors`.
+
+    Raises:
+        RecipeError: if it names none.
+    """
+    if not recipe.privacy.auditors:
+        raise RecipeError(
+            "with secure aggregation, `audits` need auditors that have a copy of the clients' data, and the recipe"
+            " names none",
+            'auditors = [{name = "NAME", key = "KEY"}] in [privacy];'
+            " `quorate federation key BUNDLE --auditor` prints KEY",
+        )
+    return assign_auditors(recipe.privacy.auditors, recipe.workers)
+
+
+def address_openings(clients: Client, recipe: Recipe, number: int) -> Client:
+    """Return a client's function whose openings are encrypted to the auditor that the client's own recipe names.
+
+    Args:
+        recipe: The recipe with the settings that the server has settled.
+        number: The client's number.
+    """
+    if clients.openings is None:
+        return clients
+    auditors = list_auditors(recipe)
+    if number >= len(auditors):
+        raise RecipeError(f"the recipe has clients 0 to {len(auditors) - 1}, and this one has number {number}")
+    task = hashlib.sha256(json.dumps(settled_of(recipe), sort_keys=True).encode()).digest()
+    return replace(clients, openings=replace(clients.openings, auditor=bytes.fromhex(auditors[number].key), task=task))
+
+
+def load_auditor_key(home: Path) -> Unsealer:
+    """Return the private key in an auditor's folder; it is created if it is missing.
+
+    Raises:
+        DataError: if the file is damaged, or others can read it.
+    """
+    path = home / "auditor.key"
+    if not path.exists():
+        write_atomically(path, os.urandom(KEY_BYTES).hex().encode() + b"\n", private=True)
+        sync_folder(home)
+    require_private(path)
+    content = read_bounded(path, 4 * KEY_BYTES, "key").decode("ascii", "replace").strip()
+    if len(content) != 2 * KEY_BYTES or set(content) - set("0123456789abcdef"):
+        raise DataError(f"`{path}` is no key of {2 * KEY_BYTES} hexadecimal digits", "restore it from a backup")
+    return Unsealer(bytes.fromhex(content))
