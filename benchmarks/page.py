@@ -63,7 +63,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         *("defences", "aggregators", "attacks_on_vectors", "equivocation"),
         *("draco", "draco_same", "draco_table", "blind_vote", "reactive"),
     ),
-    "Proofs and audits": ("proofs", "forgeries", "fuzz_proofs", "audits"),
+    "Proofs and audits": ("proofs", "forgeries", "fuzz_proofs", "audits", "encrypted_forgeries", "encrypted_costs"),
     "Privacy": (
         *("secure_aggregation", "drop_outs", "homomorphic", "private_prediction", "differential_privacy"),
         *("membership", "gradient_inversion", "distance_correlation", "nopeek"),
