@@ -36,7 +36,7 @@ $(READY): $(DEMO)
 	$(INSTALL) '.[dev,differential-privacy,elastic,federation,figures,he,onnx,pretrained,proofs,triton]' --no-compile
 	touch $@
 
-# OpenFHE, for tests of homomorphic encryption, in an environment of a Python that its package fits; without one, they
+# OpenFHE, for the tests of `library = "openfhe"`, in an environment of a Python that its package fits; without one, they
 # are skipped.
 openfhe: $(VENV)/.openfhe
 
@@ -45,7 +45,7 @@ $(VENV)/.openfhe: $(DEMO)
 		"$$each" -c 'import ensurepip, venv' 2> /dev/null || continue; \
 		"$$each" -m venv $(VENV)/openfhe && \
 			$(VENV)/openfhe/bin/pip install --quiet --disable-pip-version-check openfhe==1.6.1.0.22.4 && break; \
-	done; test -e $(VENV)/openfhe || echo "no Python 3.10 here: tests of homomorphic encryption will be skipped"
+	done; test -e $(VENV)/openfhe || echo "no Python 3.10 here: tests of OpenFHE will be skipped"
 	touch $@
 
 demo: $(DEMO)

@@ -24,10 +24,12 @@ EXTRAS = {
     "onnx": "onnx",
     "onnxscript": "onnx",
     "prometheus_client": "federation",
+    "tenseal": "he",
     "torchft": "elastic",
     "peft": "pretrained",
     "transformers": "pretrained",
     "triton": "triton",
+    "zstandard": "he",
 }
 """The extra for each package, by the name under which it is imported."""
 

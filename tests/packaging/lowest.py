@@ -27,7 +27,6 @@ JOBS = Path(__file__).resolve().with_name("jobs")
 SOURCES = ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE")
 SOURCE_FOLDERS = ("quorate", "recipes", "clusters", "examples")
 TOOLS = ("dev", "docs")
-NOT_RUN = {"he": "it has no job yet"}
 TIMEOUT = 900  # seconds for one job, on a busy machine
 
 
@@ -106,7 +105,7 @@ def create_environments(folder, project):
     pip(main, "wheel", "--no-deps", "--wheel-dir", folder / "wheel", folder / "source")
     (wheel,) = (folder / "wheel").iterdir()
 
-    shared = [name for name in extras if name not in (*TOOLS, *NOT_RUN, "flower")]
+    shared = [name for name in extras if name not in (*TOOLS, "flower")]
     requirements = [*project["dependencies"], *(each for name in shared for each in extras[name])]
     install(main, wheel, shared, lowest_versions(requirements))
 
@@ -161,7 +160,7 @@ def main():
     arguments = parser.parse_args()
     folder, project = arguments.folder.resolve(), tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     scripts = {"quickstart": quickstart_script()} | {path.stem: path.read_text() for path in sorted(JOBS.glob("*.sh"))}
-    if missing := set(project["optional-dependencies"]) - {*scripts, *TOOLS, *NOT_RUN}:
+    if missing := set(project["optional-dependencies"]) - {*scripts, *TOOLS}:
         raise SystemExit(f"error: these extras have no script in {JOBS}: {', '.join(sorted(missing))}")
     if unknown := set(arguments.jobs) - set(scripts):
         parser.error(f"unknown jobs: {', '.join(sorted(unknown))}; there are {', '.join(scripts)}")
@@ -169,8 +168,6 @@ def main():
         create_environments(folder, project)
     with ThreadPoolExecutor(2) as pool:
         passed = list(pool.map(lambda name: run_job(folder, name, scripts[name]), arguments.jobs or scripts))
-    for name, reason in NOT_RUN.items():
-        print(f"not run: {name}: {reason}")
     return 0 if all(passed) else 1
 
 

@@ -2,7 +2,7 @@ import tomllib
 
 import pytest
 
-from tests.packaging.lowest import JOBS, NOT_RUN, ROOT, TOOLS, find_mismatches, lowest_versions, run_job
+from tests.packaging.lowest import JOBS, ROOT, TOOLS, find_mismatches, lowest_versions, run_job
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = {name: each for name, each in PROJECT["optional-dependencies"].items() if name not in TOOLS}
@@ -31,7 +31,7 @@ def test_other_installed_versions_are_named():
 
 def test_every_dependency_has_one_lower_bound_and_every_extra_a_job():
     assert lowest_versions([*PROJECT["dependencies"], *(each for extra in EXTRAS.values() for each in extra)])
-    assert set(EXTRAS) - {path.stem for path in JOBS.glob("*.sh")} == set(NOT_RUN)
+    assert set(EXTRAS) <= {path.stem for path in JOBS.glob("*.sh")}
 
 
 @pytest.mark.processes

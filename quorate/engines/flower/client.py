@@ -87,7 +87,8 @@ class FlowerClient:
         if stored is not None and stored.id == header.last:
             store.reply_accepted()
         try:
-            require_fitting(header.tensors, header.bytes, tensors, self.runtime.limits(header.what))
+            limits = self.runtime.select_limits(header.what, header.tensors)
+            require_fitting(header.tensors, header.bytes, tensors, limits)
         except MalformedMessage as error:
             raise MalformedMessage(
                 f"the server has sent {error.problem}", "start server and clients with the same recipe"

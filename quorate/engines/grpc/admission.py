@@ -13,6 +13,7 @@ from quorate.engines.grpc.protocol import (
     COLUMNS,
     FILE,
     FROZEN,
+    HAS_SEAL,
     LIMIT,
     PROTECTED_BUFFERS,
     PROTOCOL,
@@ -69,6 +70,11 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
         return (
             "its version of quorate protects running statistics, such as BatchNorm's, in another way: install the"
             " server's version"
+        )
+    if HAS_SEAL in fingerprints and HAS_SEAL not in hello.facts:
+        return (
+            "homomorphic encryption needs SEAL in this run, and the client has only OpenFHE: install the server's"
+            " version of quorate with the extra `he`"
         )
     return None
 

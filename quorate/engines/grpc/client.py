@@ -287,7 +287,7 @@ class FederationClient:
         if header.id == self._request:
             return
         try:
-            problem = mismatch(header.tensors, self._runtime.limits(header.what))
+            problem = mismatch(header.tensors, self._runtime.select_limits(header.what, header.tensors))
         except QuorateError as error:
             await self._send(Failed(id=header.id, why=error.problem[:2000]))
             return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +15,8 @@ from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import ReplyHeader, RequestHeader
 from quorate.federated import InMemoryReply, Request
-from quorate.network.serialization import Blob, deserialize
+from quorate.network.frames import Spec
+from quorate.network.serialization import Blob, deserialize, mismatch
 from quorate.proofs.commitments import accepted_reply
 
 
@@ -34,6 +35,8 @@ class ClientRuntime:
         compare: returns how the client's data differ from those that a description is of.
         sends: is called with each reply before it is stored, and so before it can be sent.
         explain: returns what the server may learn about an error.
+        other_limits: like `limits`, for a server that uses another form of the requests; None: there is no other.
+        on_other_limits: is called for each request that has this other form.
     """
 
     handle: Callable[[Tree, Request], tuple[Tree, InMemoryReply]]
@@ -46,6 +49,19 @@ class ClientRuntime:
     compare: Compare = lambda others: ()
     sends: Callable[[ReplyHeader], None] = lambda reply: None
     explain: Callable[[QuorateError], str] = lambda error: error.problem
+    other_limits: Callable[[str], Mapping[str, Message]] | None = None
+    on_other_limits: Callable[[], None] = lambda: None
+
+    def select_limits(self, kind: str, specs: Sequence[Spec]) -> Mapping[str, Message]:
+        """Return the limits for a request that declares these tensors: `limits`, unless only `other_limits` fit."""
+        limits = self.limits(kind)
+        if self.other_limits is None or mismatch(specs, limits) is None:
+            return limits
+        other = self.other_limits(kind)
+        if mismatch(specs, other) is not None:
+            return limits
+        self.on_other_limits()
+        return other
 
 
 def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: Request, chunk: int) -> ReplyHeader:

@@ -45,6 +45,8 @@ BASE_REVISION = "base revision "
 PROTECTED_BUFFERS = "protected buffers"
 """The fact in `Hello` that is the number of words in which a client protects each running statistic; earlier versions
 than 0.3 lack it."""
+HAS_SEAL = f"{COLUMNS} encrypted by SEAL"
+"""The fact in `Hello` that a client can encrypt its updates with SEAL; earlier servers ignore it by its prefix."""
 ENOUGH_REPLIES = "enough others have replied"
 """Why a request of secure aggregation is dropped that any of several clients can carry out; no client logs this."""
 

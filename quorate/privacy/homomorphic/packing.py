@@ -8,35 +8,36 @@ from math import ceil
 import torch
 from torch import Tensor
 
-_BITS = 47  # of the absolute value of an encrypted integer
+_BITS = 47  # of an integer that OpenFHE encrypts
 
 
-def per_integer(dtype: torch.dtype, weight: int) -> int:
+def per_integer(dtype: torch.dtype, weight: int, bits: int = _BITS) -> int:
     """Return how many words one integer holds.
 
     Args:
-        weight: the largest sum of weights that the words may have; up to 2**15 for words of 32 bits.
+        weight: the largest sum of weights that the words may have; up to 2**(bits - 32) for words of 32 bits.
+        bits: the length of an encrypted integer.
     """
-    return max(1, _BITS // _width(dtype, weight))
+    return max(1, bits // _width(dtype, weight))
 
 
-def length(words: Sequence[Tensor], weight: int) -> int:
+def length(words: Sequence[Tensor], weight: int, bits: int = _BITS) -> int:
     """Return the number of integers that words are packed into."""
-    return sum(ceil(each.numel() / per_integer(each.dtype, weight)) for each in words)
+    return sum(ceil(each.numel() / per_integer(each.dtype, weight, bits)) for each in words)
 
 
-def pack(words: Sequence[Tensor], weight: int) -> Tensor:
-    """Return integers of 64 bits, each less than 2**47."""
+def pack(words: Sequence[Tensor], weight: int, bits: int = _BITS) -> Tensor:
+    """Return integers of 64 bits, whose weighted sums have about `bits` bits with their sign."""
     packed = []
     for tensor in words:
-        count, width = per_integer(tensor.dtype, weight), _width(tensor.dtype, weight)
+        count, width = per_integer(tensor.dtype, weight, bits), _width(tensor.dtype, weight)
         flat = tensor.reshape(-1).to(torch.int64)
         rows = torch.cat([flat, flat.new_zeros(-len(flat) % count)]).view(count, -1)
         packed.append(sum((row << width * number for number, row in enumerate(rows)), torch.zeros_like(rows[0])))
     return torch.cat(packed)
 
 
-def unpack(integers: Tensor, like: Sequence[Tensor], weight: int) -> tuple[Tensor, ...]:
+def unpack(integers: Tensor, like: Sequence[Tensor], weight: int, bits: int = _BITS) -> tuple[Tensor, ...]:
     """Return the words of packed integers, or of a sum of them, wrapped around at their word length.
 
     Args:
@@ -44,7 +45,7 @@ def unpack(integers: Tensor, like: Sequence[Tensor], weight: int) -> tuple[Tenso
     """
     words, start = [], 0
     for tensor in like:
-        count, width = per_integer(tensor.dtype, weight), _width(tensor.dtype, weight)
+        count, width = per_integer(tensor.dtype, weight, bits), _width(tensor.dtype, weight)
         rest = integers[start : start + ceil(tensor.numel() / count)]
         start += len(rest)
         rows, half = [], 1 << width - 1

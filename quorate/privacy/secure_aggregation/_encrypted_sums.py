@@ -1,8 +1,8 @@
 """Encrypted updates, and what key holders demand before they decrypt a sum.
 
 A ciphertext does not show what was added to it. So a server names the uploads of a sum, with their clients' signatures.
-The holders that are to decrypt the sum first add up the uploads again, each of them a part, and sign what is right.
-Only second polynomials matter: a server can add to the first ones what it likes, and learns nothing by that.
+With OpenFHE, the holders that are to decrypt the sum first add up the uploads again, each of them a part, and sign what
+is right. Only second polynomials matter there: a server can add to the first ones what it likes, and learns nothing.
 """
 
 from __future__ import annotations
@@ -39,16 +39,25 @@ PROOF = KEY_BYTES + DIGEST + 8 + SIGNATURE_BYTES
 """Bytes of a client's identity, the joint key's name, the upload's number, and the signature of the ciphertexts."""
 MOST_TERMS = 512
 """Ciphertexts that a holder is sent at a time, to add them up again: 200 MB."""
-_FAULTS = ("", "its ciphertexts are not signed, or made with another public key", "its identity has changed")
+FAULTS = ("", "its ciphertexts are not signed, or made with another public key", "its identity has changed")
 
 
-def sign_upload(ciphertexts: Tensor, name: bytes, own: Participant) -> Tensor:
-    """Return the proof that this client has encrypted something with the joint key of a name."""
+def largest_weight(clients: int) -> int:
+    """Return the largest sum of the weights in a sum."""
+    return MAX_WEIGHT * min(clients, MOST_TERMS)
+
+
+def sign_parts(parts: Tensor, name: bytes, own: Participant) -> Tensor:
+    """Return the proof that this client has made an upload for the holders of a name.
+
+    Args:
+        parts: What holders are shown of the upload: digests of its ciphertexts, or the sealed seeds of its masks.
+    """
     last = int.from_bytes(own.vault.read("homomorphic upload") or b"", "little")
     # The time, so that a client that has lost its vault does not repeat the numbers of earlier uploads.
     number = max(last + 1, time.time_ns()).to_bytes(8, "little")
     own.vault.write("homomorphic upload", number)
-    signature = own.signer.sign(_upload_content(name, own.number, number, digests(ciphertexts[:, 1])))
+    signature = own.signer.sign(_upload_content(name, own.number, number, parts))
     return torch.frombuffer(bytearray(own.signer.public + name + number + signature), dtype=torch.uint8)
 
 
@@ -70,7 +79,7 @@ def _check_content(sum_name: bytes, places: Tensor) -> bytes:
 
 
 def check_sum(request: Mapping[str, Message], scheme: Scheme, own: Participant) -> Mapping[str, Message]:
-    """Return which uploads are not valid, by numbers of `_FAULTS`; or sign those places of a sum that are right.
+    """Return which uploads are not valid, by numbers of `FAULTS`; or sign those places of a sum that are right.
 
     Raises:
         Refused: if the sum would reveal too much, or is not that of the uploads.
@@ -81,9 +90,9 @@ def check_sum(request: Mapping[str, Message], scheme: Scheme, own: Participant) 
         if (known := own.vault.read("homomorphic holders")) is None:
             raise Refused(f"client {own.number} holds no key of this run")
         rows = zip(uploads[:, 0].tolist(), proofs, parts, strict=True)
-        faults = torch.tensor([_fault(*row, known, own) for row in rows], dtype=torch.uint8)
+        faults = torch.tensor([find_fault(*row, known, own) for row in rows], dtype=torch.uint8)
         return {"invalid": Ragged((faults,)), "signature": (torch.zeros(SIGNATURE_BYTES, dtype=torch.uint8),)}
-    name, at = _accept(request, own), places.nonzero().view(-1)
+    name, at = accept_sum(request, own), places.nonzero().view(-1)
     if len(terms) != len(uploads) * len(at):
         raise Refused(f"the server has sent {len(terms)} ciphertexts, not {len(at)} of each of {len(uploads)} uploads")
     total = scheme.total(len(at), PART)
@@ -107,7 +116,7 @@ def open_sum(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
     (seconds,), (keys,), (checks,) = request["sum"], request["keys"], request["checks"]
     if not torch.equal(digests(seconds), request["digests"][0]):
         raise Refused("the server has not sent the sum whose digests it names")
-    name, identities = _accept(request, own), own.vault.read("homomorphic identities") or b""
+    name, identities = accept_sum(request, own), own.vault.read("homomorphic identities") or b""
     found: dict[int, set[int]] = {place: set() for place in range(len(seconds))}
     for row in checks:
         position, places = int(row[0]), row[1 + SIGNATURE_BYTES :]
@@ -126,14 +135,14 @@ def checkers(holders: int, threshold: int) -> int:
     return 2 * threshold - holders
 
 
-def _accept(request: Mapping[str, Message], own: Participant) -> bytes:
+def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
     """Return a sum's name, and record it; refuse sums that would reveal single updates."""
     (sums,), (uploads, proofs, parts) = request["digests"], request["uploads"]
     name = sha256(b"".join(as_bytes(each) for each in (sums, uploads, proofs, parts))).digest()
     opened: dict[str, tuple[int, str]] = json.loads(own.vault.read("homomorphic opened") or b"{}")
     numbers, holders = dict[str, int](), own.vault.read("homomorphic holders")
     for (client, weight), row, digest in zip(uploads.tolist(), proofs, parts, strict=True):
-        if _fault(client, row, digest, holders, own):
+        if find_fault(client, row, digest, holders, own):
             raise Refused(f"the update of client {client} is not valid")
         if not 1 <= weight <= MAX_WEIGHT:
             raise Refused(f"the weights of a sum are 1 .. {MAX_WEIGHT}, but that of client {client} is {weight}")
@@ -151,8 +160,8 @@ def _accept(request: Mapping[str, Message], own: Participant) -> bytes:
     return name
 
 
-def _fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, own: Participant) -> int:
-    """Return the number of an upload's fault in `_FAULTS`."""
+def find_fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, own: Participant) -> int:
+    """Return the number of an upload's fault in `FAULTS`."""
     proof, number = bytes(as_bytes(row)), _number(row).to_bytes(8, "little")
     identity, name, signature = proof[:KEY_BYTES], proof[KEY_BYTES:][:DIGEST], proof[-SIGNATURE_BYTES:]
     if name != holders or not is_signed(identity, _upload_content(name, client, number, parts), signature):
@@ -208,7 +217,7 @@ def add_up(uploads: Sequence[Upload], count: int, scheme: Scheme) -> Sum:
         proofs.append(proof)
         parts.append(digests(rows[:, 1]))
     ((usual, _),) = Counter(named).most_common(1)
-    faults |= {upload.client: _FAULTS[1] for upload, each in zip(uploads, named, strict=True) if each != usual}
+    faults |= {upload.client: FAULTS[1] for upload, each in zip(uploads, named, strict=True) if each != usual}
     if faults:
         raise InvalidUploads(faults)
     return Sum(total.result(), usual, torch.stack(proofs), torch.stack(parts))
@@ -236,7 +245,7 @@ def decrypt(summed: Sum, uploads: Sequence[Upload], threshold: int, scheme: Sche
     rows = [reply["invalid"][0].tolist() for reply in replies.values()]
     faults = {uploads[at].client: fault for row in rows for at, fault in enumerate(row[: len(uploads)]) if fault}
     if faults:
-        raise InvalidUploads({client: _FAULTS[min(fault, 2)] for client, fault in faults.items()})
+        raise InvalidUploads({client: FAULTS[min(fault, 2)] for client, fault in faults.items()})
     able = [*replies, *(each for each in holders if each not in replies)]  # the others may be slower, or absent
     checks = yield from _checked(named, uploads, holders, able, threshold)
     members = [{holders[position] for position in group} for group in groups(len(holders), threshold)]

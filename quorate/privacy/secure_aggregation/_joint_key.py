@@ -13,7 +13,7 @@ than t of them know together reveals nothing.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from itertools import combinations
 from typing import NamedTuple
@@ -32,7 +32,9 @@ CARD = 2 * KEY_BYTES + SIGNATURE_BYTES
 """Bytes of a holder's identity, its public key for this set-up, and the signature of that one."""
 LINK = KEY_BYTES + SIGNATURE_BYTES
 """Bytes of the digest of the public key with a holder's keys in it, and the holder's signature."""
-_NUMBER = 4  # bytes of a client's number; a holder's row is its number, card and link
+_NUMBER = 4  # bytes of a client's number
+ROW = _NUMBER + CARD + LINK
+"""Bytes of a holder's number, card and link."""
 SEALED = 8 * SECRET_KEY[0] * SECRET_KEY[1] + SEALED_BYTES + SIGNATURE_BYTES
 """Bytes of a secret key that is encrypted to a holder, with its maker's signature."""
 _NONE = bytes(KEY_BYTES)
@@ -67,7 +69,7 @@ def groups(holders: int, threshold: int) -> list[tuple[int, ...]]:
 def announcement_like(holders: int) -> Mapping[str, Message]:
     """Describe what clients are sent: a row for each holder, and the residues of the public key."""
     return {
-        "holders": (torch.empty(holders, _NUMBER + CARD + LINK, dtype=torch.uint8),),
+        "holders": (torch.empty(holders, ROW, dtype=torch.uint8),),
         "key": (torch.empty(_KEY, dtype=torch.uint8),),
     }
 
@@ -81,13 +83,18 @@ def require_key(announcement: Mapping[str, Message], threshold: int, own: Partic
     Raises:
         Refused: if the server may have exchanged the key.
     """
-    holders, links = _require_holders(announcement["holders"][0], threshold, own)
+    holders, links = require_holders(announcement["holders"][0], threshold, own)
     (key,) = announcement["key"]
     _require_links(holders, links, len(links), key)
     return holders, _residues(key)
 
 
-def _require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Holders, list[bytes]]:
+def require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Holders, list[bytes]]:
+    """Return the holders of a table, and their links.
+
+    Raises:
+        Refused: if one is no member, or has not signed its card.
+    """
     rows = _rows(table)
     numbers = [int.from_bytes(row[:_NUMBER], "little") for row in rows]
     holders = Holders(threshold, numbers, [row[_NUMBER:-LINK] for row in rows])
@@ -126,18 +133,27 @@ def make_card(own: Participant) -> Mapping[str, Message]:
     }
 
 
+def find_position(holders: Holders, own: Participant) -> tuple[int, Unsealer]:
+    """Return this client's position among the holders of a new set-up, and the private key of its card.
+
+    Raises:
+        Refused: if its last card is not among them, or the server asks twice.
+    """
+    unsealer = Unsealer(own.vault.read("homomorphic unsealer") or own.random(KEY_BYTES))
+    cards = [card[: 2 * KEY_BYTES] for card in holders.cards]
+    if own.signer.public + unsealer.public not in cards or own.vault.read("homomorphic holders") == holders.name:
+        raise Refused("this client has not just agreed to hold a key")
+    return cards.index(own.signer.public + unsealer.public), unsealer
+
+
 def add_keys(request: Mapping[str, Message], threshold: int, scheme: Scheme, own: Participant) -> Mapping[str, Message]:
     """Store the keys that others have made for this holder; make those of its own groups, and add them.
 
     Raises:
         Refused: if the server may have exchanged a key, or asks twice.
     """
-    holders, links = _require_holders(request["holders"][0], threshold, own)
-    unsealer = Unsealer(own.vault.read("homomorphic unsealer") or own.random(KEY_BYTES))
-    cards = [card[: 2 * KEY_BYTES] for card in holders.cards]
-    if own.signer.public + unsealer.public not in cards or own.vault.read("homomorphic holders") == holders.name:
-        raise Refused("this client has not just agreed to hold a key")
-    position = cards.index(own.signer.public + unsealer.public)
+    holders, links = require_holders(request["holders"][0], threshold, own)
+    (position, unsealer), cards = find_position(holders, own), holders.cards
     (key,) = request["key"]
     _require_links(holders, links, min(position, threshold), key)  # the others sign the final one
     own.vault.write("homomorphic holders", holders.name)  # first: a second public key would weaken the first one
@@ -201,8 +217,16 @@ def identities(announcement: Mapping[str, Message]) -> dict[int, bytes]:
     return {int.from_bytes(row[:_NUMBER], "little"): row[_NUMBER:][:KEY_BYTES] for row in rows}
 
 
-def set_up(clients: Sequence[int], holders: int, threshold: int) -> Steps[Mapping[str, Message]]:
-    """Let the first clients make a joint key, and return the announcement; clients that fail are replaced.
+def set_up(
+    clients: Sequence[int],
+    holders: int,
+    threshold: int,
+    collect: Callable[[Sequence[int], int, Tensor], Steps[tuple[Mapping[str, Message], list[int]]]],
+) -> Steps[Mapping[str, Message]]:
+    """Let the first clients make keys, and return the announcement; clients that fail are replaced.
+
+    Args:
+        collect: The steps in which holders make keys once their cards are known, such as `collect_joint_key`.
 
     Raises:
         NotRecoverable: if too few clients are left.
@@ -216,14 +240,16 @@ def set_up(clients: Sequence[int], holders: int, threshold: int) -> Steps[Mappin
             rows = [_tensor(each.to_bytes(_NUMBER, "little") + bytes(CARD + LINK)) for each in chosen]
             for row, client in zip(rows, chosen, strict=True):
                 row[_NUMBER:-LINK] = cards[client]["card"][0]
-            announcement, lost = yield from _collect(chosen, threshold, torch.stack(rows))
+            announcement, lost = yield from collect(chosen, threshold, torch.stack(rows))
             if not lost:
                 return announcement
         candidates = [each for each in candidates if each not in lost]
-    raise NotRecoverable(f"the joint key needs {holders} holders, and {len(candidates)} clients are left")
+    raise NotRecoverable(f"encryption needs {holders} key holders, and {len(candidates)} clients are left")
 
 
-def _collect(chosen: Sequence[int], threshold: int, table: Tensor) -> Steps[tuple[Mapping[str, Message], list[int]]]:
+def collect_joint_key(
+    chosen: Sequence[int], threshold: int, table: Tensor
+) -> Steps[tuple[Mapping[str, Message], list[int]]]:
     """Pass the public key from one holder to the next, and secret keys to their holders; return who has failed, too."""
     count, key = len(chosen), torch.zeros(_KEY, dtype=torch.uint8)
     boxes: list[list[Tensor]] = [[] for _ in chosen]

@@ -40,6 +40,7 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.auditor_keys import address_openings
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agreed, is_settled
+from quorate.runs.federation.encryption_library import add_library
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.handshake import (
     Log,
@@ -273,6 +274,7 @@ async def run_with_task(
     if secrets is not None:
         facts[IDENTITY] = identity_fact(secrets.signer.public)
         log(f"this client's public key is {secrets.signer.public.hex()}; `members` in [privacy] may list it")
+    runtime = add_library(runtime, recipe, clients, log)
     with with_own_budget(exchange, recipe, identity.number, home, gate.note_noise) as accounted:
         charged = clients if accounted is exchange else replace(clients, uplink=accounted)
         return await FederationClient(identity, runtime, home, recipe.federation, log).run(give_up)

@@ -44,6 +44,7 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
 from quorate.runs.federation.description import expected, without_effect
+from quorate.runs.federation.encryption_library import describe_library, require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
@@ -207,6 +208,7 @@ async def run_server(
             with run_folder.locked(where):
                 await inform(where, recipe, identity, address, log, on_listening)
             return dict(run_folder.read(where)["result"])
+    require_library(recipe)
     if recipe.availability is not None:
         log("[availability] is ignored: it applies to simulated clients only")
     for warning in without_effect(recipe):
@@ -308,7 +310,7 @@ async def _serve(
         with recorded_rounds(run, exchange, trace, resumed, ledger, progress=evaluated, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
             agreed = fingerprints_and_limits(recipe) | columns_of(run.training.task) | protection_of(clients)
-            agreed |= base_model_of(clients.training.base_model, of_server=True)
+            agreed |= base_model_of(clients.training.base_model, of_server=True) | describe_library(recipe)
             data = description_of(run.training.task, recipe)
             rules = SessionRules(
                 store.run,

@@ -35,6 +35,7 @@ from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_of, require_common_scale
 from quorate.runs.federation.client import secrets_of
 from quorate.runs.federation.common_task import require_settled
+from quorate.runs.federation.encryption_library import add_library, require_library
 from quorate.runs.federation.handshake import (
     configuration,
     log_to_stderr,
@@ -139,6 +140,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_of(training.base_model)}
     runtime = ClientRuntime(handle, request_limits(clients), configuration(recipe), facts)
+    runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.enter), home)
 
 
@@ -169,6 +171,7 @@ def serve(
     require_federated(recipe)
     torch.set_num_threads(1)
     recipe = run_folder.as_begun(recipe, where)
+    require_library(recipe)
     training = training_of(recipe, data)
     require_common_scale(training.task, recipe)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:

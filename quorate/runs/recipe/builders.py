@@ -268,6 +268,15 @@ def exchange_of(
     return Exchange(codec, aggregator, collective, sparse, adversary=adversary, privacy=protected)
 
 
+def select_openfhe(privacy: PrivacySettings) -> PrivacySettings:
+    """Return settings whose homomorphic encryption, if they have any, is that of version 0.3, whose keys are stored."""
+    given = privacy.secure_aggregation
+    table = dict(given) if isinstance(given, Mapping) else {"name": given}
+    if table.get("name") != "homomorphic":
+        return privacy
+    return privacy.model_copy(update={"secure_aggregation": {"library": "openfhe"} | table})
+
+
 def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:
     """Return a recipe's aggregator, behind its pre-aggregators if it has any."""
     aggregator: Aggregator = _aggregating("aggregator", tables["aggregator"], folder)

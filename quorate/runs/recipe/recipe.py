@@ -115,7 +115,7 @@ class Recipe:
         epochs: in place of the program's `steps`, until the number of samples is known; see `with_steps`.
         base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
         old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then,
-            and whose `fltrust` counts the trusted update.
+            whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
     """
 
     name: str
@@ -267,7 +267,8 @@ class Recipe:
         tables = self.tables
         if self.old_reading and tables["aggregator"]["name"] == "fltrust":
             tables = {**tables, "aggregator": {"count_own": True, **tables["aggregator"]}}
-        return builders.exchange_of(tables, self.folder, self._adversary, self.privacy, self.cluster)
+        privacy = builders.select_openfhe(self.privacy) if self.old_reading else self.privacy
+        return builders.exchange_of(tables, self.folder, self._adversary, privacy, self.cluster)
 
     @property
     def chooses_codec(self) -> bool:

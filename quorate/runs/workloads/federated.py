@@ -17,6 +17,7 @@ from quorate.core.torchrun import under_torchrun
 from quorate.federated.client_measures import asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator
 from quorate.runs.federation import description, live_table
+from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
@@ -67,6 +68,7 @@ class Federated(Replicated):
     def details(self, recipe: Recipe, data: Path | None) -> Details:
         from quorate.federated.cost_model import rounds_table
 
+        require_library(recipe)  # also if the task's data are not here
         absent = recipe.tables.get("availability")
         tables: list[Any] = [] if absent is None else [Text(f"availability of clients: `{absent['name']}`")]
         tables.append(rounds_table(recipe.program, recipe.exchange, recipe.cluster, recipe.workers, recipe.seed))
@@ -75,6 +77,7 @@ class Federated(Replicated):
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
         """Refuse models that noise would damage, and trainings for which epsilon would not hold."""
         assert isinstance(training, Training)
+        require_library(recipe)
         # A server without data may not know what its clients measure.
         if recipe.early_stopping.metric is not None and not training.task.train.absent:
             asks_for_measures(recipe.early_stopping, ClientEvaluator(training).name)

@@ -30,6 +30,7 @@ KINDS = {
     "key_holders": SECURE | {"privacy": {"secure_aggregation": "key_holders"}},
     "pairwise": SECURE | {"privacy": {"secure_aggregation": "pairwise"}},
     "homomorphic": SECURE | {"privacy": {"secure_aggregation": "homomorphic"}},
+    "openfhe": SECURE | {"privacy": {"secure_aggregation": {"name": "homomorphic", "library": "openfhe"}}},
     "central": NOISY | {"privacy": NOISE, "selection": {"name": "poisson"}},
     "tree": NOISY | {"privacy": NOISE | {"noise": "tree"}},
 }
@@ -102,6 +103,7 @@ def require_charged(found, disk):
     [
         ("key_holders", [Point(0, "send ask train", 2), Point(1, "send ask sum", 1), Point(0, COMMITTED, 1)]),
         ("pairwise", [Point(1, "send ask shares", 5), Point(1, RESULT_STORED, 1), Point(0, COMMITTED, 1)]),
+        ("homomorphic", [Point(1, "send ask sum", 1)]),
         ("central", [Point(0, RESULT_STORED, 1), Point(0, COMMITTED, 1), Point(1, "send ask train", 2)]),
     ],
 )
@@ -118,7 +120,7 @@ def test_a_kill_at_some_points_changes_nothing(tmp_path, kind, points):
 )
 def test_a_kill_at_any_point_changes_nothing(tmp_path, request, kind, name):
     round = ROUNDS.index(name)
-    if kind == "homomorphic":
+    if kind == "openfhe":
         request.getfixturevalue("openfhe")
     runs, missed = Runs(tmp_path, kind), []
     # A kill before a file of the run is synced leaves the same files as one at the next point.

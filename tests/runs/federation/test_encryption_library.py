@@ -1,0 +1,94 @@
+import asyncio
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from quorate.core.errors import QuorateError, RunError
+from quorate.privacy.homomorphic import bfv, seal
+from quorate.runs import run_folder, workloads
+from quorate.runs.federation import client, encryption_library
+from quorate.runs.federation.server import run_server
+from quorate.runs.recipe.recipe import parse
+from quorate.runs.run import simulate
+from tests.engines.federation_lab import RECIPE, create_identities, lab, run
+from tests.privacy.conftest import openfhe  # noqa: F401
+
+
+def make_recipe(protocol='"homomorphic"'):
+    text = RECIPE.replace("rounds = 3", "rounds = 1")
+    return parse(f"{text}[privacy]\nsecure_aggregation = {protocol}\n", "recipe", Path())
+
+
+@pytest.fixture
+def without_seal(monkeypatch):
+    monkeypatch.setitem(sys.modules, "tenseal.sealapi", None)
+    seal.import_seal.cache_clear()
+    bfv.load_context.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("protocol", "uses_seal"),
+    [
+        ('"homomorphic"', True),
+        ('{name = "homomorphic", library = "seal"}', True),
+        ('{name = "homomorphic", library = "openfhe"}', False),
+        ('{name = "homomorphic", python = "python3.10"}', False),
+    ],
+)
+def test_the_recipe_selects_the_library(protocol, uses_seal):
+    assert bool(encryption_library.describe_library(make_recipe(protocol))) == uses_seal
+
+
+def test_a_run_of_an_earlier_release_keeps_openfhe(tmp_path):
+    for version, uses_seal in {"0.1.0.dev0": False, "0.3.0.dev0": False, "0.4.0": True}.items():
+        recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": version})
+        assert bool(encryption_library.describe_library(recipe)) == uses_seal
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ['"homomorphic"', '{name = "homomorphic", python = "no-such-python"}'])
+def test_check_run_and_server_name_the_missing_package(tmp_path, without_seal, protocol):
+    recipe = make_recipe(protocol)  # it can be read, as that of a stored run must
+    for start in (
+        lambda: workloads.of(recipe, 3).details(recipe, None),
+        lambda: simulate(recipe, 3, tmp_path / "simulated"),
+        lambda: run(lambda: run_server(tmp_path / "served", recipe, None, "127.0.0.1:0")),
+    ):
+        with pytest.raises(RunError, match=r"^homomorphic encryption needs") as refused:
+            start()
+        assert "pip" in refused.value.hint
+
+
+def train(folder, server_recipe):
+    """Return the result of a federation whose clients name no library, and its log."""
+
+    async def main():
+        async with lab(folder, server_recipe, create_identities(folder, 3)) as running:
+            running.recipe = make_recipe()
+            await asyncio.gather(*map(running.join, range(3)))
+            return await running.server, running.log
+
+    return run(main)
+
+
+@pytest.mark.integration
+def test_clients_follow_a_server_of_an_earlier_release_and_say_so(tmp_path, openfhe, without_reports):  # noqa: F811
+    new, log = train(tmp_path / "new", make_recipe())
+    assert not any("OpenFHE" in line for line in log)
+    old, log = train(tmp_path / "old", replace(make_recipe(), old_reading=True))
+    assert sum("the server encrypts with OpenFHE" in line for line in log) == 3
+    assert old["parameters_sha256"] == new["parameters_sha256"]
+
+
+@pytest.mark.integration
+def test_a_server_with_seal_refuses_a_client_of_an_earlier_release(tmp_path, monkeypatch):
+    monkeypatch.setattr(client, "add_library", lambda runtime, *others: runtime)
+
+    async def main():
+        async with lab(tmp_path, make_recipe(), create_identities(tmp_path, 3)) as running:
+            with pytest.raises(QuorateError, match="needs SEAL in this run"):
+                await running.join(0)
+
+    run(main)
