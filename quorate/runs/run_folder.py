@@ -114,6 +114,7 @@ def create(
         federated: true for a federation.
         readers: what each party of a federation learns.
         comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
+        excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery.
         privacy_run: the run's name in the privacy ledger.
         diagnosis: how good the model is, beside what, and why; see `quorate.runs.diagnosis.diagnose`.
         without_report: why the run writes no report; `quorate report` does.
@@ -499,7 +500,7 @@ def write_result(
         )
     result = result_of(folder, digest, measures, steps, trace, wall_seconds, costs, energy)
     facts = read(folder)
-    result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON) if key in facts}
+    result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON, "excluded") if key in facts}
     problems, unwanted = dict(not_measured or {}), facts.get(WITHOUT_REPORT)
     problems |= {"report": unwanted} if unwanted else {}
     update(folder, {"status": "finished", "error": None, "result": result, "not_measured": problems})
@@ -541,6 +542,8 @@ def result_of(
         costs: of a worker and a server; see `quorate.runs.machine_costs.machine_costs`.
         energy: of the whole run; see `quorate.runs.energy.Energy`.
         comparison: of a federation; see `quorate.federated.comparison.summary`.
+        excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery;
+            `rounds.jsonl` says when and why.
         epochs: of an elastic run: how often its members changed, and once for the start.
         stalls: of an elastic run: seconds without training at each change.
         samples: of an elastic run: number of samples used.

@@ -269,7 +269,7 @@ def test_a_resumed_asynchronous_simulation_audits_the_uploads_that_were_in_fligh
         runs.simulate(recipe, SIZE, tmp_path / "cut", progress=interrupt)
     resumed = runs.resume(tmp_path / "cut")
     assert resumed["parameters_sha256"] == expected["parameters_sha256"]
-    assert [each["client"] for each in excluded_clients(tmp_path / "cut")] == [FORGER]
+    assert resumed["excluded"] == [FORGER]
 
 
 @pytest.mark.parametrize(

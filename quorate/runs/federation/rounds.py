@@ -20,7 +20,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated.client import Client, client_of
 from quorate.federated.client_measures import METRIC
 from quorate.federated.comparison import comparison_metrics
-from quorate.federated.round_log import RoundLog
+from quorate.federated.round_log import RoundLog, excluded_clients
 from quorate.runs import run_folder
 from quorate.runs.open_run import OpenRun, Program, Records
 from quorate.runs.privacy_ledger import epsilons, record_end, with_budget
@@ -62,6 +62,9 @@ class Rounds:
             run_folder.update(run.where, {run_folder.ENDED_EARLY: f"{why}; the best model is the result"})
         if stopping.metric is not None:
             record.has_selected = METRIC.format(stopping.metric) in record.recorded_names()
+        excluded = sorted({each["client"] for each in excluded_clients(run.where)})
+        if excluded or run.recipe.program.keywords.get("audits"):
+            run_folder.update(run.where, {"excluded": excluded})
         self.records.end([parameters])
         spent = dict(epsilons(self.exchange))
         self.records.measures |= spent

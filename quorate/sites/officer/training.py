@@ -168,6 +168,8 @@ def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str,
         if found.is_masked
         else "No. The server could read this site's updates, and may have reconstructed data from them.",
     )
+    if privacy.auditors:
+        yield "Auditor", "Yes. An auditor with a copy of this site's data can read its updates, and check them."
     by_server = server_adds_noise(privacy)
     by_site = bool(privacy.example_noise_multiplier or (privacy.noise_multiplier and not by_server))
     if found.is_recorded and found.updates:
