@@ -12,12 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
 from quorate.core.registry import settings
 from quorate.core.trees import Tree, branch, leaf, map_tree
@@ -44,6 +45,7 @@ from quorate.training.training import Training
 
 if TYPE_CHECKING:
     from quorate.federated.openings import Openings
+    from quorate.federated.encrypted_proofs.uploads import ProvenUpdates
     from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
 BUFFERS = "buffers"
@@ -90,6 +92,7 @@ class Client:
         withholds_loss: an update says nothing about the training loss.
         withholds_measures: an update says nothing about the quality of the model that the client has received.
         openings: attaches to each protected update what the client's auditor needs; None: there are no such audits.
+        rounds: The recipe's number of rounds, which limits the uploads of encrypted proofs.
     """
 
     training: Training
@@ -105,11 +108,12 @@ class Client:
     withholds_loss: bool = False
     withholds_measures: bool = False
     openings: Openings | None = None
+    rounds: int = 0
 
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
         """How updates are protected by secure aggregation; None if the server reads each one."""
-        return protected_updates(self.uplink, self.algorithm, self.training, self.size)
+        return protected_updates(self.uplink, self.algorithm, self.training, self.size, self.rounds)
 
     @cached_property
     def _participant(self) -> Participants:
@@ -422,7 +426,9 @@ class Client:
                 outcome.numbers
             )
             numbers |= self._measured(task) if self._measures and not self.withholds_measures else {}
-            if self.protected is not None:
+            if self.protected is not None and self.protected.has_proofs:
+                messages, numbers = self._prove(task, messages["update"][0], numbers)
+            elif self.protected is not None:
                 own = self._participant(client, request.round)
                 protect = self.protected.protect if self.openings is None else partial(self.openings.protect, self)
                 messages, numbers = protect(messages, numbers, request, own)
@@ -432,6 +438,14 @@ class Client:
             {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers},
             InMemoryReply(client, request.round, messages, numbers),
         )
+
+    def _prove(
+        self, task: ClientTask, update: Tensor, numbers: Mapping[str, float]
+    ) -> tuple[dict[str, Message], dict[str, float]]:
+        """Return the messages and numbers of a reply that holds an update (d,) with its encrypted proof."""
+        request, proven = task.request, cast("ProvenUpdates", self.protected)
+        local = self.local(task.client, request.round, task.shard, request.numbers)
+        return proven.make_upload(update, numbers, request, local, self._participant(task.client, request.round))
 
 
 class _Running:
@@ -508,6 +522,7 @@ def client_of(
         chosen.get("held_out", 0.0),
         participants,
         openings=openings,
+        rounds=chosen.get("rounds", 0),
     )
 
 

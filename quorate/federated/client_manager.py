@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -24,6 +25,9 @@ from quorate.federated.secure_rounds import SecureRounds
 from quorate.federated.server_model import ServerModel
 from quorate.privacy.secure_aggregation import NotRecoverable
 from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.federated.encrypted_proofs.rounds import ProvenRounds
 
 _SAFETY = 0.8  # share of the deadline that the steps of a slow client may take
 _REASONS = 3  # failures that an error message lists
@@ -72,11 +76,17 @@ class ClientManager:
             if protects_clients(privacy):
                 self._rand = server.secret()  # sampling protects a client only if nobody can tell who was drawn
         protected = protected_updates(exchange, algorithm, training, size)
-        self._secure = (
-            None
-            if protected is None
-            else SecureRounds(server, protected, settings.patience, most or replies, discounted, self._accept_or_reject)
-        )
+        self._secure: SecureRounds | None = None
+        self._proofs: ProvenRounds | None = None
+        if protected is not None and protected.has_proofs:
+            from quorate.federated.encrypted_proofs import rounds
+
+            self._secure = self._proofs = rounds.ProvenRounds(
+                server, protected, settings, replies, self._accept_or_reject
+            )
+        elif protected is not None:
+            accept = self._accept_or_reject
+            self._secure = SecureRounds(server, protected, settings.patience, most or replies, discounted, accept)
         share = settings.audits / replies
         self._audits = (
             audits_of(server, clients, share, settings.tolerance)
@@ -212,7 +222,10 @@ class ClientManager:
     def request(self, round: int) -> Request:
         """Return the request of a round: the encoded broadcast, and the factor of the learning rate."""
         self._round, factor = round, self.settings.learning_rate(round, self._server.size)
-        return Request(round, self.model.broadcast(round), {} if factor == 1 else {"factor": factor})
+        request = Request(round, self.model.broadcast(round), {} if factor == 1 else {"factor": factor})
+        if self._proofs is not None:
+            self._proofs.begin(request)
+        return request
 
     def protected(self, request: Request, clients: Collection[int] = ()) -> Request:
         """Return a request with what its clients need to protect their updates, if there is secure aggregation."""
@@ -394,6 +407,10 @@ class ClientManager:
         if self._secure is not None and (error := self._secure.unit.find_problem(self._round, reply)) is not None:
             self._server.refuse(reply, error)
             return False
+        if self._proofs is not None and (error := self._proofs.admit(reply)) is not None:
+            self.client_failed(ClientFailure(reply.client, reply.round, error))
+            self._server.refuse(reply, error, malicious=True)
+            return False
         try:
             forgery = None if self._audits is None else self._audits.find_forgery(reply)
         except QuorateError as failure:
@@ -412,8 +429,30 @@ class ClientManager:
         self._measure_speed(reply)
         return True
 
+    @property
+    def checks_proofs(self) -> bool:
+        """Whether accepted replies have to pass `check_proofs` before they are summed."""
+        return self._proofs is not None
+
+    async def check_proofs(self, replies: Sequence[Reply]) -> set[int]:
+        """Check the encrypted proofs of a round's accepted replies; reject those that fail, and return their clients.
+
+        Raises:
+            RunError: If the key holder does not answer.
+        """
+        assert self._proofs is not None
+        rejections = await self._proofs.check(replies)
+        for reply, why, is_forged in rejections:
+            self.excluded |= {reply.client} if is_forged else set()
+            self.client_failed(ClientFailure(reply.client, reply.round, why, malicious=is_forged))
+            self._server.leave_out(reply, why)
+            self._server.refuse(reply, why, malicious=is_forged, final=is_forged)
+        return {each.reply.client for each in rejections}
+
     def audited(self) -> dict[str, float]:
-        """Return the metric `audited`, the number of replies recomputed since the last call; {} without audits."""
+        """Return the metrics of audits or encrypted proofs since the last call, such as `audited`; {} without them."""
+        if self._proofs is not None:
+            return self._proofs.take_metrics()
         if self._audits is None:
             return {}
         done, self._audits.done = self._audits.done, 0

@@ -13,10 +13,12 @@ from quorate.core.registry import name_of
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
+from quorate.federated.encrypted_proofs.checks import check_encrypted_proofs
 from quorate.federated.private_updates import equal_weights, privacy_of
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.secure_aggregation import MAX_WEIGHT, SecureAggregation
+from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 
 KEY_HOLDERS = 'secure_aggregation = "key_holders" in [privacy]'
 
@@ -83,6 +85,8 @@ def check_privacy(
         protocol.check(size, cohort, least)
     except RecipeError as error:
         raise RecipeError(error.problem, _typed(protocol, error.hint, (size, cohort, least))) from error
+    if isinstance(protocol, EncryptedProofs):
+        check_encrypted_proofs(protocol, privacy.settings, exchange, settings, size, late)
     FixedPoint(privacy.settings.bits, 1.0, size * MAX_WEIGHT if late else cohort)
     _check_weights(exchange, settings.algorithm)
     selection = getattr(settings.selection, "func", settings.selection)

@@ -30,6 +30,7 @@ from quorate.privacy.differential.discrete_noise import noise_terms
 from quorate.privacy.fixed_point import DTYPES, FixedPoint, MultiplePrecision
 from quorate.privacy.secure_aggregation import KINDS, MEMBERS, Participant, Refused, SecureAggregation, Words
 from quorate.privacy.secure_aggregation._members import CARD, accept_card, make_card
+from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.training.training import Training
 
 NAME, WEIGHT = "protected", "weight"
@@ -105,6 +106,11 @@ class ProtectedUpdates:
             return dict.fromkeys(self.templates, 0)
         layout = self.training.layout
         return {name: self.algorithm.buffers(like, layout) for name, like in self.templates.items()}
+
+    @property
+    def has_proofs(self) -> bool:
+        """Whether this is a `ProvenUpdates`, whose uploads hold encrypted rows and proofs."""
+        return isinstance(self.protocol, EncryptedProofs)
 
     @property
     def has_buffers(self) -> bool:
@@ -276,10 +282,18 @@ class ProtectedUpdates:
 
 
 def protected_updates(
-    uplink: Exchange, algorithm: Algorithm, training: Training, clients: int
+    uplink: Exchange, algorithm: Algorithm, training: Training, clients: int, rounds: int = 0
 ) -> ProtectedUpdates | None:
-    """Return how a recipe's updates are protected; None without secure aggregation."""
+    """Return how a recipe's updates are protected; None without secure aggregation.
+
+    Args:
+        rounds: The recipe's number of rounds, which clients of encrypted proofs need.
+    """
     privacy = privacy_of(uplink)
     if privacy is None or privacy.protocol is None:
         return None
+    if isinstance(privacy.protocol, EncryptedProofs):
+        from quorate.federated.encrypted_proofs.uploads import ProvenUpdates  # a subclass
+
+        return ProvenUpdates(privacy.settings, privacy.protocol, uplink, algorithm, training, clients, rounds)
     return ProtectedUpdates(privacy.settings, privacy.protocol, uplink, algorithm, training, clients)

@@ -226,7 +226,7 @@ class SecureRounds:
         self._last = None  # the broadcast, before the sum needs memory
         protected, server, most = self._protected, self._server, self._weight
         weights = [max(1, math.floor(most * each + 0.5)) for each in discounts or [1.0] * len(replies)]
-        server.note(_SUM, json.dumps({"round": round, "uploads": [[each.client, each.round] for each in replies]}))
+        self._note_sum(round, replies)
         invalid = {each.client: why for each in replies if (why := self.unit.find_problem(round, each)) is not None}
         while True:
             valid = [
@@ -255,6 +255,11 @@ class SecureRounds:
         loss = math.nan if LOSS_TOO_LARGE in flagged else loss
         measure = math.nan if MEASURE_TOO_LARGE in flagged else measure
         return Revealed(updates, loss, measure, counts, most * sum(own), invalid)
+
+    def _note_sum(self, round: int, replies: Sequence[Reply]) -> None:
+        """Store which replies are summed; see `interrupted`."""
+        uploads = [[each.client, each.round] for each in replies]
+        self._server.note(_SUM, json.dumps({"round": round, "uploads": uploads}))
 
     def _require_enough(self, count: int, invalid: Mapping[int, str]) -> None:
         """Refuse a sum of fewer updates than `min_clients`."""

@@ -24,6 +24,7 @@ from quorate.federated.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, require_averaging
 from quorate.federated.client_measures import METRIC, BestModel
 from quorate.federated.differential_privacy_checks import check_differential_privacy
+from quorate.federated.encrypted_proofs.checks import require_all_steps
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
@@ -44,6 +45,7 @@ def _plan(
     settings: RoundSettings,
     cohort: int = 10,
     over_selection: float = 0.0,
+    partial: bool = False,
     late: str = "drop",
     max_staleness: int = 5,
     quorum: int = 1,
@@ -65,6 +67,7 @@ def _plan(
             f"`quorum` is a number of replies, 1 .. cohort ({cohort}); got {quorum}", f"quorum = {cohort}"
         )
     quorum = max(quorum, check_privacy(exchange, settings, size, cohort, late == "buffer"))
+    require_all_steps(exchange, partial)
     private = check_differential_privacy(exchange, settings, over_selection=over_selection, late=late == "buffer")
     if late == "buffer":
         require_averaging(settings.algorithm, 'late = "buffer" adds late replies to a later round')
@@ -254,6 +257,21 @@ class Round:
         Raises:
             NoClientsLeft: if fewer than `quorum` clients reply.
         """
+        await self._collect()
+        while self.clients.checks_proofs:
+            self.clients.missed_deadline(sorted(self.pending))
+            self.server.release(sorted(self.pending), self.number)  # the key holder may be among the stragglers
+            self.pending.clear()
+            rejected = await self.clients.check_proofs(self.replies)
+            if not rejected:
+                return
+            self.replies = [reply for reply in self.replies if reply.client not in rejected]
+            for _ in rejected:
+                self._replace_excluded()
+            await self._collect()
+
+    async def _collect(self) -> None:
+        """Take replies until there are enough, and select further clients if necessary."""
         server, policy, settings = self.server, self.policy, self.clients.settings
         until, gives_up = server.now() + settings.deadline, math.inf
         while (len(self.replies) < policy.cohort or (policy.drawn and self.pending)) and not self.complete:

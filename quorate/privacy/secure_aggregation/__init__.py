@@ -28,7 +28,9 @@ Words = Message
 
 MEMBERS = "members"
 """The kind of requests by which clients learn that others have new keys; see `_members`."""
-KINDS = ("keys", "shares", "survivors", "sum", MEMBERS)
+VERDICTS = "verdicts"
+"""The kind of requests by which the server of encrypted proofs asks the key holder whether uploads are forged."""
+KINDS = ("keys", "shares", "survivors", "sum", MEMBERS, VERDICTS)
 """The kinds of requests that protocols may send besides the training request; checkpoints hold their places."""
 MAX_WEIGHT = 8
 """The largest integer weight of an update in a sum: much larger ones would single out one client."""

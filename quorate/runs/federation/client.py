@@ -27,6 +27,7 @@ from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
+from quorate.privacy.secure_aggregation import VERDICTS
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_of,
@@ -252,6 +253,9 @@ async def run_with_task(
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         with computing():
             done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
+            if request.kind == VERDICTS:
+                count = done[1].numbers[VERDICTS]
+                log(f"round {request.round + 1}: as the key holder, this client has answered {count:.0f} checks so far")
             if saves_model and request.kind == "evaluate":
                 try:
                     where = save_model(folders[-1], recipe, clients, identity.number, data, memory, request)

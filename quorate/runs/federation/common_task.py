@@ -28,6 +28,7 @@ from quorate.engines.grpc.data_comparison import reply_of, report
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Answer, Question, ask
+from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
@@ -101,6 +102,8 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
             mode="json", include={"secure_aggregation", "min_clients", "members"}, exclude_none=True
         )
         whole["privacy"] = {**kept, "value_range": LARGEST}
+        if find_proofs(recipe.exchange) is not None:  # counts are no training, of which there could be a proof
+            whole["privacy"]["secure_aggregation"] = True
     return resolve(whole, f"{recipe.name}-columns", recipe.folder)
 
 

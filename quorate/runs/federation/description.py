@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from quorate.core.log import Problem
 from quorate.core.registry import name_of
+from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
 from quorate.runs.federation.deadlines import missed_deadline
+from quorate.runs.federation.encrypted_proofs import describe_proofs
 from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
 from quorate.runs.federation.expected_privacy import expected_epsilon as expected_epsilon
 from quorate.runs.federation.noise_in_model import effects_of_noise
@@ -36,7 +38,7 @@ def warned(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     lines = [("warning" if isinstance(each, Problem) else "model", each) for each in expected(recipe, training)]
     if recipe.privacy.example_noise_multiplier:
         lines.append(("epsilon of an example", epsilon_of_examples(recipe, training)))
-    lines += describe_scope(recipe, training)
+    lines += describe_scope(recipe, training) + describe_proofs(recipe, training)
     if late := missed_deadline(recipe, training):
         lines.append(("warning", late))
     return lines
@@ -66,6 +68,11 @@ def without_effect(recipe: Recipe) -> list[str]:
         found.append(
             f"`quorum = {quorum}` has no effect: with secure aggregation, a round needs `min_clients = "
             f"{privacy.min_clients}` updates"
+        )
+    if privacy.members is None and find_proofs(recipe.exchange) is not None:
+        found.append(
+            "across machines, clients accept the first key holder's key that the server sends, so a server that lies"
+            " could send its own and read their rows; `members` in [privacy] prevents it"
         )
     if privacy.min_clients == 2:
         found.append(

@@ -11,6 +11,7 @@ from quorate.federated.private_mean import private_mean
 from quorate.federated.protected_updates import protected_updates
 from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
+from quorate.runs.federation.encrypted_proofs import check_task
 from quorate.runs.federation.expected_privacy import LARGEST_DELTA, replies
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
@@ -42,7 +43,9 @@ def check_private_training(recipe: Recipe, training: Training) -> None:
     check_examples(training, recipe.privacy, program.get("batch", 10))
     try_private_step(training, recipe.privacy)
     protected = protected_updates(recipe.exchange, program.get("algorithm", FED_AVG), training, recipe.workers)
-    if protected is not None:
+    if protected is not None and protected.has_proofs:
+        check_task(recipe, training)
+    elif protected is not None:
         is_late = "buffer" in program or program.get("late") == "buffer"
         check_encoding(protected, recipe.workers * MAX_WEIGHT if is_late else replies(recipe))
 

@@ -101,12 +101,14 @@ class Federated(Replicated):
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return how the model compares with those of clients alone, and who was excluded."""
         from quorate.federated.comparison import summary_lines
+        from quorate.federated.encrypted_proofs import FORGED
         from quorate.federated.round_log import excluded_clients
 
         lines = [] if facts.get("comparison") is None else summary_lines(facts["comparison"])
         if out := excluded_clients(where):
             named = ", ".join(f"client {each['client']} in round {each['round']}" for each in out)
-            lines.append(f"excluded after a failed audit: {named}")
+            check = "proof" if all(each["why"] == FORGED for each in out) else "audit"
+            lines.append(f"excluded after a failed {check}: {named}")
         return lines + scope_of_result((facts.get("result") or {}).get("metrics") or {})
 
     def newest(self, run: Path) -> tuple[int, Tensor] | None:
