@@ -12,6 +12,7 @@ from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import client_of
+from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import LocalWork, Trained
 from quorate.federated.private_updates import privacy_of
@@ -27,6 +28,7 @@ from quorate.training.repeated_gradient import RepeatedGradient
 from quorate.training.training import Training
 
 _ROUNDS, _LEAST_ROUNDS = 40, 10  # at most and at least, as clients differ
+_PROVEN_ROUNDS = 2  # with encrypted proofs: the first round sends the rows, and all others are alike
 _AFFORDABLE = 1e8  # entries of parameters
 _RATE = 0.01  # of the step that stands for a client's training
 
@@ -39,6 +41,7 @@ def whole_run(recipe: Recipe, size: int, training: Training) -> Forecast:
     rounds, clients = int(settings.get("rounds", recipe.steps)), settings.get("cohort", settings.get("buffer", 10))
     affordable = int(_AFFORDABLE / clients / (training.layout.numel + CALL))
     played = _LEAST_ROUNDS if federation.trains else max(_LEAST_ROUNDS, min(_ROUNDS, affordable))
+    played = played if find_proofs(recipe.exchange) is None else _PROVEN_ROUNDS
     if rounds <= played:
         return of_trace(recipe, federation.run(rounds), ())
     first, all_played = federation.run(1), federation.run(played)
@@ -79,10 +82,9 @@ class ShortFederations:
         self._exchange = exchange
         self._gradient = RepeatedGradient(training.gradient, training.initial())
         plan = recipe.plan(size)
-        self.trains = (
-            trains or recipe.needs_bits(size) or bool(recipe.program.keywords.get("audits")) or plan.replicated_data
-        )
-        """Whether clients really train, as the server recomputes what they send."""
+        is_checked = bool(recipe.program.keywords.get("audits")) or find_proofs(exchange) is not None
+        self.trains = trains or recipe.needs_bits(size) or is_checked or plan.replicated_data
+        """Whether clients really train, as the server checks what they send."""
 
     def run(self, rounds: int) -> Mapping[str, Any]:
         """Simulate so many rounds from the start, and return the summary of their trace."""
