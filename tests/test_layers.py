@@ -42,6 +42,7 @@ MAY_WAIT = (
     "exchange/exchange.py",
     "federated/__init__.py",
     "federated/client_manager.py",
+    "federated/encrypted_proofs/rounds.py",
     "federated/remote_evaluation.py",
     "federated/secure_rounds.py",
     "runs/federation/relayed_client.py",

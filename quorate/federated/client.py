@@ -35,7 +35,8 @@ from quorate.federated.example_checks import check_examples
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
-from quorate.federated.protected_updates import ProtectedUpdates, protected_updates
+from quorate.federated.protected_updates import ProtectedUpdates
+from quorate.federated.protection import choose_protection
 from quorate.federated.sample_gradient import SampleGradient
 from quorate.privacy.secure_aggregation import KINDS, Participants
 from quorate.training.lr_schedules import LearningRate
@@ -113,7 +114,7 @@ class Client:
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
         """How updates are protected by secure aggregation; None if the server reads each one."""
-        return protected_updates(self.uplink, self.algorithm, self.training, self.size, self.rounds)
+        return choose_protection(self.uplink, self.algorithm, self.training, self.size, self.rounds)
 
     @cached_property
     def _participant(self) -> Participants:

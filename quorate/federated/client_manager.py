@@ -19,7 +19,8 @@ from quorate.federated.client import Client
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts
 from quorate.federated.private_updates import privacy_of, protects_clients
-from quorate.federated.protected_updates import ATTEMPT, Revealed, protected_updates
+from quorate.federated.protected_updates import ATTEMPT, Revealed
+from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import RoundSettings, least_samples
 from quorate.federated.secure_rounds import SecureRounds
 from quorate.federated.server_model import ServerModel
@@ -75,7 +76,7 @@ class ClientManager:
             self._accounts = Accounts(privacy, settings.selection, settings.rounds, settings.batch, settings.epochs)
             if protects_clients(privacy):
                 self._rand = server.secret()  # sampling protects a client only if nobody can tell who was drawn
-        protected = protected_updates(exchange, algorithm, training, size)
+        protected = choose_protection(exchange, algorithm, training, size)
         self._secure: SecureRounds | None = None
         self._proofs: ProvenRounds | None = None
         if protected is not None and protected.has_proofs:

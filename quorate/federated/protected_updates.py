@@ -109,7 +109,7 @@ class ProtectedUpdates:
 
     @property
     def has_proofs(self) -> bool:
-        """Whether this is a `ProvenUpdates`, whose uploads hold encrypted rows and proofs."""
+        """Whether the protocol is that of encrypted proofs; see `quorate.federated.protection`."""
         return isinstance(self.protocol, EncryptedProofs)
 
     @property
@@ -282,18 +282,10 @@ class ProtectedUpdates:
 
 
 def protected_updates(
-    uplink: Exchange, algorithm: Algorithm, training: Training, clients: int, rounds: int = 0
+    uplink: Exchange, algorithm: Algorithm, training: Training, clients: int
 ) -> ProtectedUpdates | None:
-    """Return how a recipe's updates are protected; None without secure aggregation.
-
-    Args:
-        rounds: The recipe's number of rounds, which clients of encrypted proofs need.
-    """
+    """Return how a recipe's updates are protected; None without secure aggregation."""
     privacy = privacy_of(uplink)
     if privacy is None or privacy.protocol is None:
         return None
-    if isinstance(privacy.protocol, EncryptedProofs):
-        from quorate.federated.encrypted_proofs.uploads import ProvenUpdates  # a subclass
-
-        return ProvenUpdates(privacy.settings, privacy.protocol, uplink, algorithm, training, clients, rounds)
     return ProtectedUpdates(privacy.settings, privacy.protocol, uplink, algorithm, training, clients)

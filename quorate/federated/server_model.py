@@ -34,8 +34,8 @@ from quorate.federated.protected_updates import (
     NAME,
     WEIGHT,
     Revealed,
-    protected_updates,
 )
+from quorate.federated.protection import choose_protection
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.training import Training
 
@@ -95,7 +95,7 @@ class ServerModel:
         self._validated: dict[tuple[int, int], _Validated] = {}
         self._cached_bytes = 0
         self._known: dict[str, dict[int, float]] = {name: {} for name in _STATISTICS}
-        self._protected = protected_updates(uplink, algorithm, training, size)
+        self._protected = choose_protection(uplink, algorithm, training, size)
         self._round = 0
         self._private = private_mean(uplink, training, expected)
 

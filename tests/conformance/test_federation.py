@@ -326,7 +326,11 @@ def train_data():
 
 test_data = train_data
 """
-TASKS = {name: settings for name, (settings, _, _) in SETTINGS.items()} | {"digits": {}, "digits_cnn": {}}
+TASKS = {name: settings for name, (settings, _, _) in SETTINGS.items()} | {
+    "breast_cancer": {},
+    "digits": {},
+    "digits_cnn": {},
+}
 TASKS["script"] = {"file": "conforming_script.py"}
 TASKS["language_model"] = TASKS["language_model"] | {"layers": 1, "width": 8, "heads": 1}
 TASKS["tiny_gpt"] = TASKS["tiny_gpt"] | {"layers": 1, "width": 8, "heads": 1}

@@ -40,6 +40,7 @@ _KINDS = {
     "evaluate": "Quality: how well the model fits this site's data",
     "alone": "Comparison: how well a model fits that this site has trained alone",
     **dict.fromkeys(("keys", "shares", "survivors", "sum", "members"), _KEYS),
+    "verdicts": "Verdicts: whether the encrypted updates of sites have passed their checks",
 }
 _NUMBERS = {
     "samples": "number of rows",

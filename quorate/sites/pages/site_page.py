@@ -34,6 +34,7 @@ KINDS = {
     "keys": "public keys, for secure aggregation",
     "shares": "encrypted shares of keys, for secure aggregation",
     "survivors": "consent to the list of sites, for secure aggregation",
+    "verdicts": "whether the encrypted updates of sites have passed their checks",
     "sum": "what opens the sum of all updates, and no single one",
 }
 """What replies contain, by their kind."""

@@ -45,6 +45,8 @@ SECURE_AGGREGATION, OWN_NOISE, SERVER_NOISE = "secure aggregation", "noise of th
 """What may protect a message, as the list of sent messages names it."""
 OPENED = "an opening that only this site's auditor can read"
 """What a masked update carries besides, if the training has audits."""
+ENCRYPTED_ROWS = "encryption of the rows that it holds"
+"""The protection of an upload of encrypted proofs that holds the site's rows."""
 
 
 @dataclass(frozen=True)
@@ -196,9 +198,17 @@ class SiteGate(ExitGate):
             protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()
         else:
             protection, self._counts_are_paid = self._pay(), True
+        if is_masked and self._holds_rows(self._clients, reply):
+            if not self._rules.encrypted_rows:
+                raise RuleBroken(violations.ROWS_LEAVE)
+            protection = (ENCRYPTED_ROWS, *protection)
         masking = (SECURE_AGGREGATION, OPENED) if is_opened else (SECURE_AGGREGATION,)
         self.last = Passage(people, (*masking, *protection) if is_masked else protection)
         return memory, reply
+
+    def _holds_rows(self, clients: Client, reply: InMemoryReply) -> bool:
+        """Return whether a protected reply holds encrypted rows, which are the last tensor of an upload with a proof."""
+        return clients.protected is not None and clients.protected.has_proofs and len(reply.messages[PROTECTED][-1]) > 0
 
     def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:
         """Yield the people behind each local training that a request causes; a server may ask for a single step."""

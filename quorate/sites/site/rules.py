@@ -78,6 +78,8 @@ class Rules(BaseModel):
         secure_aggregation: whether the server must not be able to read this site's updates.
         auditors: public keys of the auditors that may read this site's masked updates, and tell the server whether they
             follow from its data; (): none.
+        encrypted_rows: whether this site's rows may leave it encrypted, as encrypted proofs need. The server can read
+            them with the help of one site, the key holder, whatever `min_sites` is.
         epsilon_total: limit of the epsilon of all that this site has sent, by its own account; None: trainings need no
             differential privacy.
         epsilon_year: limit of the epsilon of what it has sent in the last 365 days.
@@ -106,6 +108,7 @@ class Rules(BaseModel):
     min_sites: int = Field(default=3, ge=2)
     secure_aggregation: bool = True
     auditors: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] = ()
+    encrypted_rows: bool = False
     epsilon_total: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     epsilon_year: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     delta: float = Field(default=DELTA, gt=0, le=_LARGEST_DELTA)

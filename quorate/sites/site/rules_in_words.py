@@ -41,6 +41,11 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "The server may read this site's own updates, from which data can sometimes be reconstructed."
     if rules.auditors:
         yield f"Auditors with these public keys may read this site's own updates: {_listed(rules.auditors)}."
+    if rules.encrypted_rows:
+        yield (
+            "This site's rows may be sent to the server, encrypted (encrypted proofs). The server can read them, and"
+            " this site's updates, if the one site that holds the keys helps it."
+        )
     for limit, during in ((rules.epsilon_total, "All trainings together"), (rules.epsilon_year, "Those of 365 days")):
         if limit is not None:
             yield f"{during} may reveal an epsilon of {limit:g} at most (differential privacy, delta {rules.delta:g})."

@@ -13,6 +13,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.federated.private_updates import privacy_of
+from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
 from quorate.sites.site.costs import server_adds_noise
@@ -27,6 +28,7 @@ _COLUMNS = ("target", "column", "path", "owner", "label", "key")
 """Settings of a task that name columns."""
 _SCRIPT = "script"  # the task that runs its `file`
 UNPROTECTED = "`secure_aggregation`: without it, the server could read this site's updates"
+ROWS_LEAVE = "`encrypted_rows = false`, and encrypted proofs send this site's rows to the server, encrypted"
 
 
 def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
@@ -114,8 +116,11 @@ def describe_auditor(key: str) -> str:
 def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
     """Yield why a protocol of secure aggregation would let fewer sites help the server to an update than a sum does.
 
-    A protocol's default settings are always accepted, and so is one of the user's own code.
+    A protocol's default settings are always accepted, and so is one of the user's own code. Encrypted proofs need a
+    rule of their own.
     """
+    if isinstance(protocol, EncryptedProofs) and not rules.encrypted_rows:
+        yield ROWS_LEAVE
     if hasattr(protocol, "count_colluders"):
         chosen, usual = protocol.count_colluders(clients), type(protocol)().count_colluders(clients)
         if chosen < min(usual, rules.min_sites - 1):

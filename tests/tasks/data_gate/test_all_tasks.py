@@ -16,7 +16,7 @@ from quorate.tasks.models.pretrained import options_of
 from tests.tasks.data_gate.sites import load, table, ward, write
 
 ROOT = Path(quorate.__file__).parent
-WITHOUT_FILES = {"digits", "digits_cnn", "script"}
+WITHOUT_FILES = {"breast_cancer", "digits", "digits_cnn", "script"}
 """Their data come with scikit-learn, or from the user's own code."""
 _LIBSVM = {"file": "rows", "test_file": "rows.t", "features": 2}, ["rows", "rows.t"], 8
 _CLICKS = {"file": "ones", "test_file": "ones.t", "bits": 4}, ["ones", "ones.t"], 8

@@ -267,6 +267,7 @@ TASKS = {
         },
         _SHAKESPEARE,
     ),
+    "breast_cancer": Kind(0.1, _NONE, {"hidden": one(2)}),
     "digits": Kind(0.6, _NONE, {"hidden": one(2)}),
     "digits_cnn": Kind(0.3, _NONE, {}),
     "sparse_clicks": Kind(0.5, (("clicks", ".csv"),), _CLICKS, _CRITEO, trains=False),
