@@ -14,7 +14,7 @@ from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, kind_of, kinds, who_refused
 from quorate.sites.site.costs import server_adds_noise
-from quorate.sites.site.exit_gate import OWN_NOISE, SERVER_NOISE
+from quorate.sites.site.exit_gate import ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _LISTED = 100  # messages that are printed; the file beside the page holds all
@@ -170,6 +170,12 @@ def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str,
     )
     if privacy.auditors:
         yield "Auditor", "Yes. An auditor with a copy of this site's data can read its updates, and check them."
+    if found.count_protected(ENCRYPTED_ROWS):
+        yield (
+            "Encrypted rows",
+            "This site's rows were sent to the server, encrypted, so that it could check the training. The server keeps"
+            " them with the run. It can read them, and this site's updates, if the site that holds the keys helps it.",
+        )
     by_server = server_adds_noise(privacy)
     by_site = bool(privacy.example_noise_multiplier or (privacy.noise_multiplier and not by_server))
     if found.is_recorded and found.updates:

@@ -12,6 +12,7 @@ from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell, number
 from quorate.sites.officer.processing import Processing, bytes_of, is_of, moment
 from quorate.sites.officer.site_sections import Subject, kinds, who_refused
+from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 
 _UNRECORDED = (
     "This site has also taken part in trainings that are not recorded here, for example by the command quorate"
@@ -69,7 +70,8 @@ def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
         f"{training.name}\npurpose: {training.purpose or 'none is stated'}",
         page.period(training.started, found.end),
         f"{units.count(training.rows)} rows{people}\n{', '.join(training.columns)}",
-        "only the sum of all sites" if found.is_masked else "what this site has learnt",
+        ("only the sum of all sites" if found.is_masked else "what this site has learnt")
+        + ("; it holds this site's rows, encrypted" if found.count_protected(ENCRYPTED_ROWS) else ""),
         f"{number(len(found.messages), 'message')}, {units.size(bytes_of(found.messages))}",
         "no limit" if epsilon is None else f"{epsilon:.3g}",
         training.state if found.end else "goes on",

@@ -207,7 +207,7 @@ class SiteGate(ExitGate):
         return memory, reply
 
     def _holds_rows(self, clients: Client, reply: InMemoryReply) -> bool:
-        """Return whether a protected reply holds encrypted rows, which are the last tensor of an upload with a proof."""
+        """Return whether a protected reply holds encrypted rows, the last tensor of an upload with a proof."""
         return clients.protected is not None and clients.protected.has_proofs and len(reply.messages[PROTECTED][-1]) > 0
 
     def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:
