@@ -34,6 +34,7 @@ from quorate.training.training import Training
 
 UNCHANGED = Change("no change")
 _PER_LAYER = 3e6  # multiplications that take as long as Python's overhead for one layer in one batch
+_PER_PROVEN_STEP = 2e9  # the same, for encrypting and checking a local step of encrypted proofs
 _TESTED, _BLOCKS = 4000, 10  # test samples, and the blocks of them whose differences give a standard error
 _ERRORS = 2.5  # standard errors of a clear difference
 _LEAST_GAIN = 0.1  # in skill
@@ -83,6 +84,8 @@ class Experiments:
             rounds = read_lines(evidence.where / "metrics.jsonl")[-1]["step"]
             recipe = set_value(recipe, "program", "rounds", rounds).recipe or recipe
         self.recipe = recipe
+        privacy = recipe.privacy.secure_aggregation
+        self._has_proofs = (privacy.get("name") if isinstance(privacy, dict) else privacy) == "encrypted_proofs"
         self.suspects = [each for each in list_suspects(recipe, self._training) if each.changes]
         self.done: list[dict[str, Any]] = []
         """The `experiments` of the diagnosis."""
@@ -134,7 +137,8 @@ class Experiments:
     def count_cost(self, change: Change = UNCHANGED) -> float:
         """Return the approximate number of multiplications of one experiment."""
         batches, samples = self._count_gradients(change.recipe or self.recipe)
-        return batches * self._per_batch + (samples + sum(map(len, self._blocks)) / 3) * self._per_sample
+        per_batch = self._per_batch + (_PER_PROVEN_STEP if self._has_proofs else 0)
+        return batches * per_batch + (samples + sum(map(len, self._blocks)) / 3) * self._per_sample
 
     def count_total_cost(self) -> float:
         """Return the multiplications of all experiments, with two sizes of each change and the second seed."""
