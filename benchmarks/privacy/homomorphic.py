@@ -1,16 +1,17 @@
 """What do encrypted sums cost?
 
 10 clients, 10^6 parameters as int32 words each, 3 of 5 key holders needed, and one lost while it decrypts. Each role's
-processor time and bytes are measured, beside
+processor time and bytes are measured with SEAL, and with OpenFHE if a Python has it, beside
 
 - masks: streams of AES-256 that a client adds for each of 5 key holders, and that holders add up for the server;
-- TenSEAL with one key, whose owner can decrypt each update: `--tenseal PYTHON`, an interpreter that has the package.
+- TenSEAL with one key, whose owner can decrypt each update.
 
-Processor time includes the helper process of OpenFHE. A full run takes about 2 minutes and 3 GB of memory; `--quick`
+Processor time includes the helper process of OpenFHE. A full run takes about 3 minutes and 3 GB of memory; `--quick`
 has 10^5 parameters.
 
 Reading: processor time of a round with 10 clients and a million parameters. Masks need an exchange of keys, which is
-not included. The owner of TenSEAL's key can decrypt each update.
+not included. With SEAL, a client encrypts a share for each of the 5 key holders. The owner of TenSEAL's one key can
+decrypt each update.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import argparse
 import json
 import os
 import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -34,7 +36,6 @@ from quorate.core.errors import QuorateError
 from quorate.core.keys import Signer
 from quorate.core.messages import Message, size_in_bytes
 from quorate.privacy.homomorphic.helper_process import HelperProcess, connect
-from quorate.privacy.homomorphic.scheme import load_scheme
 from quorate.privacy.secure_aggregation import Participant, Steps, Upload, Words
 from quorate.privacy.secure_aggregation._masks import add_mask
 from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
@@ -67,8 +68,8 @@ class Vault(dict[str, bytes]):
 class Meter:
     """Processor seconds and bytes by role."""
 
-    def __init__(self, python: str | None) -> None:
-        call = connect(python)
+    def __init__(self, protocol: Homomorphic) -> None:
+        call = connect(protocol.python) if protocol.uses_openfhe else None
         self._stat = Path(f"/proc/{call.pid}/stat") if isinstance(call, HelperProcess) else None
         self.seconds, self.sent = Counter[str](), Counter[str]()
 
@@ -108,19 +109,20 @@ def carry_out(steps: Steps[Any], reply: Callable[..., Any], meter: Meter, lost: 
             meter.count("from holders", replies[client])
 
 
-def encrypted(updates: list[Words], python: str | None) -> None:
+def encrypted(updates: list[Words], protocol: Homomorphic) -> None:
     """Measure a round with encryption."""
-    protocol, like, size = Homomorphic(HOLDERS, THRESHOLD, python), updates[0], len(updates)
+    like, size = updates[0], len(updates)
+    scheme = "OpenFHE, threshold keys" if protocol.uses_openfhe else "SEAL, encrypted shares"
     protocol.check(size, size, size)
     clients = [Participant(n, size, 0, size, Vault(), Signer(os.urandom(32)), os.urandom) for n in range(size)]
 
     def reply(kind: str, request: Mapping[str, Message], client: int) -> Mapping[str, Message]:
         return protocol.reply(kind, request, like, clients[client])
 
-    meter = Meter(python)
+    meter = Meter(protocol)
     _, announcement = carry_out(protocol.prepare(0, range(size), size), reply, meter, None)
-    report("set-up", meter, 1)
-    meter, uploads = Meter(python), []
+    report(scheme, "set-up", meter, 1)
+    meter, uploads = Meter(protocol), []
     start = time.perf_counter()
     for client, words in zip(clients, updates, strict=True):
         with meter.role("clients"):
@@ -128,9 +130,9 @@ def encrypted(updates: list[Words], python: str | None) -> None:
         meter.count("from clients", {"": message})
         uploads.append(Upload(client.number, 0, 1, lambda message=message: message))  # type: ignore[misc]
     found = carry_out(protocol.recover(uploads, like, size), reply, meter, LOST)
-    report("round", meter, size, wall_seconds=round(time.perf_counter() - start, 1))
+    report(scheme, "round", meter, size, wall_seconds=round(time.perf_counter() - start, 1))
     expected = sum(words[0].long() for words in updates).to(torch.int32)  # type: ignore[union-attr]
-    figure("encrypted sum is the plain fixed-point sum", float(torch.equal(found[0], expected)), 1.0)
+    figure(f"{scheme}: the sum is the plain fixed-point sum", float(torch.equal(found[0], expected)), 1.0)
 
 
 def cell(scheme: str, role: str) -> dict[str, str]:
@@ -138,17 +140,17 @@ def cell(scheme: str, role: str) -> dict[str, str]:
     return {"table": "scheme", "row": scheme, "column": COLUMNS[role]} if role in COLUMNS else {}
 
 
-def report(what: str, meter: Meter, clients: int, **more: Any) -> None:
+def report(scheme: str, what: str, meter: Meter, clients: int, **more: Any) -> None:
     """Print what each role needs; a client's figures are those of one."""
     for role, seconds in meter.seconds.items():
         value = round(seconds / (clients if role == "clients" else 1), 3)
-        place = cell("OpenFHE, threshold keys", role) if what == "round" else {}
+        place = cell(scheme, role) if what == "round" else {}
         unit = "s in all" if role == "holders" else "s"
-        figure(f"{what}: processor seconds, {role}", value, unit=unit, **place, **more)
+        figure(f"{scheme}, {what}: processor seconds, {role}", value, unit=unit, **place, **more)
     for role, sent in meter.sent.items():
         value = round(sent / 1e6 / (clients if role == "from clients" else 1), 2)
-        place = cell("OpenFHE, threshold keys", role) if what == "round" else {}
-        figure(f"{what}: megabytes {role}", value, unit="MB", **place)
+        place = cell(scheme, role) if what == "round" else {}
+        figure(f"{scheme}, {what}: megabytes {role}", value, unit="MB", **place)
 
 
 def masked(updates: list[Words]) -> None:
@@ -181,7 +183,7 @@ def masked(updates: list[Words]) -> None:
 
 
 def with_tenseal(python: str, parameters: int) -> None:
-    """Measure the same sum with TenSEAL, in another interpreter."""
+    """Measure the same sum with one key of TenSEAL, in another process."""
     command = [python, str(PEERS / "tenseal_peer.py"), str(CLIENTS), str(parameters)]
     found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     name, roles = "TenSEAL, one key", {"client": "clients", "server": "server", "decryption": "holders"}
@@ -196,19 +198,26 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--quick", action="store_true", help="10^5 parameters")
     options.add_argument("--python", help="interpreter that has openfhe")
-    options.add_argument("--tenseal", help="interpreter that has tenseal")
+    options.add_argument("--tenseal", default=sys.executable, help="interpreter that has tenseal")
     chosen = options.parse_args()
     torch.set_num_threads(1)  # threads that wait for each other would count as work
     parameters = 10**5 if chosen.quick else 10**6
     updates: list[Words] = [(torch.randint(-(2**31), 2**31, (parameters,), dtype=torch.int32),) for _ in range(CLIENTS)]
+    seal = Homomorphic(HOLDERS, THRESHOLD, library="seal")
+    openfhe = Homomorphic(HOLDERS, THRESHOLD, chosen.python, "openfhe")
     try:
-        load_scheme(chosen.python)  # starts the helper process
+        seal.require_installed()
     except QuorateError as error:
-        skip(f"{error.problem.splitlines()[0]}: `make openfhe` installs it")
-    encrypted(updates, chosen.python)
+        skip(error.problem)
+    encrypted(updates, seal)
+    try:
+        openfhe.require_installed()  # starts the helper process
+    except QuorateError as error:
+        print(f"without OpenFHE, which `make openfhe` installs: {error.problem.splitlines()[0]}", file=sys.stderr)
+    else:
+        encrypted(updates, openfhe)
     masked(updates)
-    if chosen.tenseal:
-        with_tenseal(chosen.tenseal, parameters)
+    with_tenseal(chosen.tenseal, parameters)
 
 
 if __name__ == "__main__":
