@@ -45,8 +45,8 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
-    from quorate.federated.openings import Openings
     from quorate.federated.encrypted_proofs.uploads import ProvenUpdates
+    from quorate.federated.openings import Openings
     from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
 BUFFERS = "buffers"
