@@ -191,7 +191,8 @@ def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
 
 def _modules(model: nn.Module, name: str) -> Iterator[tuple[nn.Module, str]]:
     if type(model) is nn.Sequential:
-        for part, module in model.named_children():
+        for part, module in model._modules.items():  # `named_children` would skip a layer that occurs twice
+            assert module is not None
             yield from _modules(module, f"layer {part}" if name == "the model" else f"{name}.{part}")
     else:
         yield model, name
