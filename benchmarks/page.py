@@ -65,7 +65,14 @@ TOPICS: Mapping[str, Sequence[str]] = {
     ),
     "Proofs and audits": ("proofs", "forgeries", "fuzz_proofs", "audits", "encrypted_forgeries", "encrypted_costs"),
     "Privacy": (
-        *("secure_aggregation", "drop_outs", "homomorphic", "private_prediction", "differential_privacy"),
+        *(
+            "secure_aggregation",
+            "drop_outs",
+            "homomorphic",
+            "private_prediction",
+            "two_party_prediction",
+            "differential_privacy",
+        ),
         *("membership", "gradient_inversion", "distance_correlation", "nopeek"),
     ),
 }

@@ -14,6 +14,7 @@ from quorate.cli.options import Data, Json, Proxy, err_console
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
 from quorate.core.log import dated
+from quorate.serving.prediction_protocols import PredictionProtocol
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -28,6 +29,13 @@ def relay(
     address: Annotated[
         str | None, typer.Option(metavar="HOST:PORT", help="Where to listen for clients. Default: on all networks.")
     ] = None,
+    protocol: Annotated[
+        PredictionProtocol | None,
+        typer.Option(
+            help="The participants' protocol. Default: two-party if the federation has two clients, else three-party.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Relay the messages of a private prediction between the federation's clients; it can't read them."""
     require_installed()
@@ -35,20 +43,22 @@ def relay(
     from quorate.serving.private import federation as private_prediction
 
     with _stopped():
-        private_prediction.relay(ServerIdentity.load(folder), address, _log)
+        private_prediction.relay(ServerIdentity.load(folder), address, _log, protocol)
     _log("the prediction is finished")
 
 
 def predict(
     bundle: Annotated[
         Path,
-        typer.Argument(help="A client's bundle. Client 0 has inputs, 1 and 2 compute, 3 has the model."),
+        typer.Argument(
+            help="A client's bundle. Client 0 has the inputs. The owner is client 1 (two-party) or 3 (three-party)."
+        ),
     ],
     inputs: Annotated[
         Path | None, typer.Option(help="Client 0: `.npy`, or `.npz` or `.safetensors` with `x`.", show_default=False)
     ] = None,
     model: Annotated[
-        Path | None, typer.Option(metavar="RUN", help="Client 3: the folder of a finished run.", show_default=False)
+        Path | None, typer.Option(metavar="RUN", help="The owner: the folder of a finished run.", show_default=False)
     ] = None,
     out: Annotated[
         Path | None, typer.Option(help="Client 0: write `prediction` to this .npz file.", show_default=False)
@@ -56,10 +66,14 @@ def predict(
     data: Data = None,
     proxy: Proxy = None,
     as_json: Json = False,
+    protocol: Annotated[
+        PredictionProtocol,
+        typer.Option(help="The client and the owner alone, or with two helper servers. All must give the same."),
+    ] = PredictionProtocol.THREE_PARTY,
 ) -> None:
     """Take part in a private prediction: client 0 learns the classes of its inputs, and nobody else learns anything.
 
-    All must follow the protocol (semi-honest), and no two of clients 1, 2 and 3 may collude.
+    All must follow the protocol (semi-honest). With three-party, no two of clients 1, 2 and 3 may collude.
     """
     require_installed()
     from quorate.network.proxy import use_proxy
@@ -71,7 +85,7 @@ def predict(
         prediction_files.require_npz(out)
     given = _given(inputs, model, data)
     with _stopped():
-        classes = private_prediction.take_part(bundle, given, log=_log).classes
+        classes = private_prediction.take_part(bundle, given, log=_log, protocol=protocol).classes
     if classes is None:
         _log("the prediction is finished")
         return

@@ -14,6 +14,7 @@ from quorate.cli.options import Data, Machines, RunFolder, err_console, out_cons
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
 from quorate.core.terminal import escape_controls
+from quorate.serving.prediction_protocols import PredictionProtocol
 
 if TYPE_CHECKING:
     pass
@@ -59,10 +60,19 @@ def predict(
     private: Annotated[
         bool,
         typer.Option(
-            "--private", help="Simulate a client whose inputs neither the model's owner nor two servers can read."
+            "--private",
+            help="Simulate a client whose inputs the model's owner can't read, and that can't read the model.",
         ),
     ] = False,
     cluster: Machines = None,
+    protocol: Annotated[
+        PredictionProtocol | None,
+        typer.Option(
+            help="With --private: the client and the owner alone, or with two helper servers that must not collude."
+            " Default: two-party, unless the cluster, the model or the inputs call for three-party.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Predict with the model of a run: one line per input on standard output, measures on standard error.
 
@@ -74,8 +84,10 @@ def predict(
     load = final_model.load if private or inputs is None else final_model.load_for_inputs
     final = load(run, data, client)
     if private:
-        extension("private")(final, inputs, cluster, out, as_json)
+        extension("private")(final, inputs, cluster, out, as_json, protocol)
         return
+    if protocol is not None:
+        raise RunError("--protocol chooses the protocol of a private prediction", f"--private --protocol {protocol}")
     if cluster is not None:
         raise RunError("--cluster describes the machines of a private prediction", "--private --cluster ...")
     rows = None if inputs is None else prediction_files.read_for(final.task, inputs)

@@ -24,7 +24,7 @@ def bundles(tmp_path_factory):
 def test_the_client_gets_a_class_per_line_and_others_none(bundles, tmp_path, monkeypatch, capsys):
     taken = []
 
-    def take_part(bundle, given, log):
+    def take_part(bundle, given, log, protocol):
         taken.append(given)
         return Outcome(None if given is None else torch.tensor([7, 3]))
 

@@ -5,18 +5,35 @@ from __future__ import annotations
 from importlib.util import find_spec
 from pathlib import Path
 
+from torch import Tensor
+
 from quorate.cli.options import err_console
+from quorate.core.cluster import Cluster
 from quorate.core.errors import RunError
 from quorate.core.extras import install_command
 from quorate.core.files import to_json
+from quorate.core.units import size
 from quorate.runs.final_model import Final
+from quorate.serving.prediction_protocols import PredictionProtocol
+
+_ANNOUNCED_BYTES = 10**9  # from which on a simulation takes long enough to say so first
 
 
-def private(final: Final, inputs: Path | None, cluster: Path | None, out: Path | None, as_json: bool) -> None:
-    """Print classes as `predict` does, and what it costs that nobody else learns them."""
+def private(
+    final: Final,
+    inputs: Path | None,
+    cluster: Path | None,
+    out: Path | None,
+    as_json: bool,
+    protocol: PredictionProtocol | None = None,
+) -> None:
+    """Print classes as `predict` does, and what it costs that nobody else learns them.
+
+    Args:
+        protocol: The protocol to simulate; None: two parties, unless cluster, model or inputs call for three.
+    """
     if find_spec("cryptography") is None:
         raise RunError("private prediction needs the package `cryptography`", install_command("federation"))
-    from quorate.programs.private_prediction.roles import RANKS
     from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_cluster
     from quorate.serving import prediction_files
@@ -24,12 +41,16 @@ def private(final: Final, inputs: Path | None, cluster: Path | None, out: Path |
 
     if out is not None:
         prediction_files.require_npz(out)
-    machines = None if cluster is None else load_cluster(cluster, RANKS)
+    machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.TWO_PARTY.ranks)
     x, y = final_model.test_data(final) if inputs is None else prediction_files.read(inputs)
     plain = final_model.predictions(final, final_model.outputs(final, x))
     if plain.is_floating_point():
         raise RunError("private prediction is for models that tell classes apart, and this one predicts numbers")
-    found = private_prediction.simulate(final, x, machines)
+    if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
+        found = private_prediction.simulate_two_parties(final, x, machines)
+    else:
+        machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.THREE_PARTY.ranks)
+        found = private_prediction.simulate(final, x, machines)
     measures = {"agreement": float((found.classes == plain).double().mean())}
     if y is not None and y.shape == found.classes.shape:
         measures["accuracy"] = float((found.classes == y).double().mean())
@@ -41,6 +62,29 @@ def private(final: Final, inputs: Path | None, cluster: Path | None, out: Path |
         prediction_files.write(out, None, found.classes)
         err_console.print(f"written: {out}", markup=False)
     if as_json:
-        print(to_json({"measures": measures, "prediction": found.classes.tolist(), "private": found.facts()}))
+        costs = {"private": found.facts(), "protocol": found.protocol.value}
+        print(to_json({"measures": measures, "prediction": found.classes.tolist(), **costs}))
     elif out is None:
         print(*found.classes.tolist(), sep="\n")
+
+
+def _choose_protocol(
+    final: Final, x: Tensor, machines: Cluster | None, asked: PredictionProtocol | None
+) -> PredictionProtocol:
+    """Return the protocol to simulate. Say so if it is not the default, or if the simulation will take long."""
+    from quorate.privacy.private_prediction.protocol import require_inputs
+    from quorate.serving.private import simulation
+
+    if asked is PredictionProtocol.THREE_PARTY:
+        return asked
+    offered = simulation.offer(final)
+    if asked is None and (obstacle := simulation.find_two_party_obstacle(offered, x, machines)):
+        require_inputs(x)
+        err_console.print(f"using --protocol three-party, with two helper servers: {obstacle}", markup=False)
+        return PredictionProtocol.THREE_PARTY
+    if (total := simulation.plan_two_parties(offered, x).estimate_bytes() * len(x)) > _ANNOUNCED_BYTES:
+        err_console.print(
+            f"two parties send about {size(total)} for {len(x)} inputs; --protocol three-party is faster",
+            markup=False,
+        )
+    return PredictionProtocol.TWO_PARTY

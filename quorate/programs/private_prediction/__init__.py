@@ -1,1 +1,1 @@
-"""Private prediction between four ranks; see `quorate.privacy.private_prediction`."""
+"""Private prediction as a program of two ranks (`two_parties`), or of four (`roles`)."""

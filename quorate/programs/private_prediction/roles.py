@@ -43,7 +43,8 @@ class Outcome:
 
     Args:
         classes: (n,), on the client; None elsewhere.
-        rounds: messages that one server has sent to the other, one after the other, for each batch.
+        rounds: messages that one server has sent to the other, one after the other, for each batch; between two
+            parties, the messages of the first batch in both directions.
         dealt: bytes that the owner has sent to a server: for the weights, and for all inputs.
         seconds: from the client's first masked input to its last class.
     """
@@ -61,12 +62,15 @@ class Offer:
     Args:
         model: sequential and trained.
         shape: of one input.
-        batch: inputs that are computed together.
+        batch: inputs that are computed together by the three-party protocol.
+        largest_input: The largest magnitude among the model's usual inputs. The two-party protocol takes inputs below
+            128 if it is at most 16, and otherwise below 2048, which costs more.
     """
 
     model: nn.Module
     shape: tuple[int, ...]
     batch: int = 100
+    largest_input: float = 1.0
 
 
 async def private_prediction(node: Node, given: Offer | Tensor | None = None) -> Outcome:
@@ -90,7 +94,7 @@ async def private_prediction(node: Node, given: Offer | Tensor | None = None) ->
     if node.rank == CLIENT:
         assert isinstance(given, Tensor)
         return await _client(node, given, shape, batch)
-    return await _server(node, parts, _shapes(await _count(node), shape, batch))
+    return await _server(node, parts, _shapes(await receive_count(node), shape, batch))
 
 
 def _checked(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...], int]:
@@ -114,7 +118,7 @@ async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> 
         raise DataError("the client has no inputs that private prediction can take") from None
     if x.shape[1:] != shape:
         raise DataError(f"an input has shape {tuple(x.shape[1:])}, but the model takes {shape}")
-    key, count = _new_key(node, "inputs"), torch.tensor([len(x)])
+    key, count = draw_key(node, "inputs"), torch.tensor([len(x)])
     for rank in (FIRST, SECOND, OWNER):
         await node.send(rank, (count,), COUNT)
     await node.send(OWNER, (_tensor(key),), KEY)
@@ -133,12 +137,12 @@ async def _owner(node: Node, offer: Offer) -> Outcome:
     parts, sides = layers.of(offer.model, owner=True), torch.tensor(offer.shape, dtype=torch.int64)
     for rank in (CLIENT, FIRST, SECOND):
         await node.send(rank, Ragged((described(parts), sides, torch.tensor([offer.batch]))), MODEL)
-    shapes = _shapes(await _count(node), offer.shape, offer.batch)
+    shapes = _shapes(await receive_count(node), offer.shape, offer.batch)
     _, (of_client,) = await node.recv(CLIENT, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
-    keys = _new_key(node, "first server"), _new_key(node, "second server")
+    keys = draw_key(node, "first server"), draw_key(node, "second server")
     for server, key in zip((FIRST, SECOND), keys, strict=True):
         await node.send(server, (_tensor(key),), KEY)
-    dealer, stream = Dealer(keys, _new_key(node, "owner")), Stream(_bytes(of_client))
+    dealer, stream = Dealer(keys, draw_key(node, "owner")), Stream(_bytes(of_client))
     prepared = await node.compute(protocol.share_weights, dealer, parts)
     weights, dealt = dealer.sent(), 0
     await node.send(SECOND, Ragged((weights,)), WEIGHTS)
@@ -186,7 +190,8 @@ def _resumed(steps: Rounds, received: Tensor | None) -> tuple[Tensor, bool]:
         return stop.value, True
 
 
-async def _count(node: Node) -> int:
+async def receive_count(node: Node) -> int:
+    """Receive the number of the client's inputs, and check it."""
     _, (count,) = await node.recv(CLIENT, (torch.empty(1, dtype=torch.int64),), COUNT)
     if not 0 < int(count) <= MAX_INPUTS:
         raise RunError(f"the client announces {int(count)} inputs, not 1 to {MAX_INPUTS}")
@@ -199,7 +204,7 @@ async def _receive_any(node: Node, src: int, tag: int) -> Tensor:
     return (await node.recv(src, like, tag))[1][0]
 
 
-def _new_key(node: Node, purpose: str) -> bytes:
+def draw_key(node: Node, purpose: str) -> bytes:
     """Return 32 bytes that no other rank can predict; in a simulation they follow from the seed."""
     return sha256(repr((purpose, [node.secret().seed for _ in range(5)])).encode()).digest()
 

@@ -1,7 +1,10 @@
-"""Private predictions between organisations: four clients of a federation take part, and its server relays messages.
+"""Private predictions between organisations: clients of a federation take part, and its server relays messages.
 
-Clients 0 to 3 are, in the order of their invitations, the one with the inputs, two servers, and the model's owner. They
-encrypt what they send to each other, so that the relay learns no more than who sends how much to whom.
+In the order of their invitations, the clients are the one with the inputs and the model's owner (two-party protocol),
+or the one with the inputs, two servers and the owner (three-party protocol). They encrypt what they send to each other,
+so that the relay learns no more than who sends how much to whom. Between two parties, either may run the relay.
+
+Each participant names the protocol itself, so that a relay can't move a client to one that needs more trust.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.settings import FederationSettings, RecordSettings
 from quorate.engines import NullRecorder
+from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.members import Ranks
@@ -32,30 +36,44 @@ from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.private_prediction.protocol import require_inputs
-from quorate.programs.private_prediction.roles import CLIENT, OWNER, RANKS, Offer, Outcome, private_prediction
+from quorate.privacy.two_party.plan import plan_model
+from quorate.privacy.two_party.protocol import require_classes
+from quorate.programs.private_prediction.roles import CLIENT, Offer, Outcome, private_prediction
+from quorate.programs.private_prediction.two_parties import RefusedInputs, two_party_prediction
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.rank_recorders import NoRecorder
+from quorate.serving.prediction_protocols import PredictionProtocol
 
 ROLES = ("the client with the inputs", "the first server", "the second server", "the model's owner")
-"""By number of the client."""
+"""By number of the client, in the three-party protocol."""
+_TWO, _THREE = PredictionProtocol.TWO_PARTY, PredictionProtocol.THREE_PARTY
 _NOTHING = sha256().hexdigest()  # in place of a trained model's hash
-_PURPOSE = {"private_prediction": sha256(b"1").hexdigest()}
+_PURPOSES = {
+    _THREE: {"private_prediction": sha256(b"1").hexdigest()},
+    _TWO: {"private_prediction": sha256(b"two-party 1").hexdigest()},
+}
 """What participants must agree on, in place of a recipe's hashes."""
-_AGAIN = "start the relay and all four participants again"
+_AGAIN = "start the relay and all participants again"
 
 
-def relay(identity: ServerIdentity, address: str | None = None, log: Log = log_to_stderr) -> None:
+def relay(
+    identity: ServerIdentity,
+    address: str | None = None,
+    log: Log = log_to_stderr,
+    protocol: PredictionProtocol | None = None,
+) -> None:
     """Relay the messages of one private prediction, until all participants have ended.
 
     Args:
         address: HOST:PORT for clients; None: the federation's port, on all networks.
+        protocol: The protocol of the participants; None: two-party if the federation has two clients, else three-party.
 
     Raises:
-        RunError: if the federation has fewer than four clients, or one of them fails.
+        RunError: if the federation has too few clients, or one of them fails.
     """
     registry = identity.registry
     at = f"[::]:{registry.port}" if address is None else format_address(*parse_address(address, registry.port))
-    run_until_signal(relay_once(identity, at, log=log))
+    run_until_signal(relay_once(identity, at, log=log, protocol=protocol))
 
 
 async def relay_once(
@@ -64,6 +82,7 @@ async def relay_once(
     settings: FederationSettings | None = None,
     log: Log = log_to_stderr,
     on_listening: Callable[[int], None] = lambda port: None,
+    protocol: PredictionProtocol | None = None,
 ) -> None:
     """Relay the messages of one private prediction; see `relay`.
 
@@ -71,19 +90,24 @@ async def relay_once(
         on_listening: is called with the port.
     """
     known = len(identity.registry.clients)
-    if known < RANKS:
+    protocol = protocol or (_TWO if known <= _TWO.ranks else _THREE)
+    ranks = protocol.ranks
+    if known < ranks:
         raise RunError(
-            f"a private prediction has {RANKS} participants, but `{identity.federation}` has {known} clients",
-            f"quorate federation invite {typed(identity.folder)} NAME",
+            f"a {protocol} prediction has {ranks} participants, but `{identity.federation}` has {known} clients",
+            f"quorate federation invite {typed(identity.folder)} NAME"
+            + (f", or --protocol {_TWO}" if known >= _TWO.ranks else ""),
         )
     settings = settings or FederationSettings()
-    rules = SessionRules(token_hex(16), _PURPOSE, lambda kind: {}, settings, log)
+    rules = SessionRules(token_hex(16), _PURPOSES[protocol], lambda kind: {}, settings, log)
     server = RelayServer(
-        Ranks(RANKS, False, frozenset()), identity, rules, RecordSettings(), NoRecorder(), Trace(RANKS), again=_AGAIN
+        Ranks(ranks, False, frozenset()), identity, rules, RecordSettings(), NoRecorder(), Trace(ranks), again=_AGAIN
     )
-    async with listening(RelayServicer(server, identity, rules).serve, RANKS, identity, settings, address) as port:
+    async with listening(RelayServicer(server, identity, rules).serve, ranks, identity, settings, address) as port:
         on_listening(port)
-        log(f"federation `{identity.federation}` relays a private prediction at port {port}")
+        log(
+            f"federation `{identity.federation}` relays a private prediction at port {port}, with --protocol {protocol}"
+        )
         try:
             await server.gather()
             await server.run(None)
@@ -94,7 +118,11 @@ async def relay_once(
 
 
 def take_part(
-    bundle: Path, given: Offer | Tensor | None = None, give_up: float | None = None, log: Log = log_to_stderr
+    bundle: Path,
+    given: Offer | Tensor | None = None,
+    give_up: float | None = None,
+    log: Log = log_to_stderr,
+    protocol: PredictionProtocol = _THREE,
 ) -> Outcome:
     """Take part in a private prediction, in the role that a client's number gives it.
 
@@ -102,11 +130,15 @@ def take_part(
         bundle: the client's.
         given: the owner's model, or the client's inputs (n, ...); None for a server.
         give_up: seconds without contact with the relay after which to stop; None: never.
+        protocol: The protocol, which the relay and all participants must agree on.
 
     Raises:
         RunError: if the role needs something else, or another participant has failed.
+        DataError: if the inputs, or values that the model computes from them, are out of range.
     """
-    return run_until_signal(participate(ClientIdentity.load(bundle), given, give_up=give_up, log=log))
+    return run_until_signal(
+        participate(ClientIdentity.load(bundle), given, give_up=give_up, log=log, protocol=protocol)
+    )
 
 
 async def participate(
@@ -116,36 +148,65 @@ async def participate(
     settings: FederationSettings | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
+    protocol: PredictionProtocol = _THREE,
 ) -> Outcome:
     """Take part in a private prediction; see `take_part`."""
-    require_role(identity.number, given)
+    require_role(identity.number, given, protocol)
     if isinstance(given, Tensor):
         require_inputs(given)  # before others could receive the reason
-    settings, outcomes = settings or FederationSettings(), list[Outcome]()
+    elif given is not None and protocol is _TWO:
+        plan_model(given.model, given.shape, given.largest_input)  # the same for the owner's reasons
+    settings, outcomes, refusals = settings or FederationSettings(), list[Outcome](), list[RefusedInputs]()
+
+    async def predict(node: RelayNode) -> Outcome:
+        if protocol is _THREE or given is None:
+            return await private_prediction(node, given)
+        try:
+            return await two_party_prediction(node, given)
+        except RefusedInputs as error:
+            refusals.append(error)
+            raise
 
     def work(participation: Participation) -> Finished:
         torch.set_num_threads(1)
         endpoint, began = participation.endpoint, time.monotonic()
-        node = RelayNode(endpoint, NullRecorder(), Trace(RANKS), settings.answer, lambda: time.monotonic() - began)
-        outcomes.append(node.run(private_prediction(node, given)))
+        node = RelayNode(
+            endpoint, NullRecorder(), Trace(endpoint.size), settings.answer, lambda: time.monotonic() - began
+        )
+        outcomes.append(node.run(predict(node)))
         return Finished(sha256=_NOTHING, measures={}, not_measured={})
 
     def missed(run: str) -> None:
         raise RunError("the prediction has ended without this process", _AGAIN)
 
-    await RelayClient(identity, _PURPOSE, {}, work, settings, log, _AGAIN, missed).run(give_up)
+    try:
+        await RelayClient(identity, _PURPOSES[protocol], {}, work, settings, log, _AGAIN, missed).run(give_up)
+    except ClientRejected as error:
+        if "private_prediction" not in error.problem:
+            raise
+        hint = "give the relay and all participants the same --protocol"
+        raise ClientRejected(f"the server does not relay a {protocol} prediction", hint) from error
+    except RunError:
+        if refusals:
+            raise refusals[0].reason from None
+        raise
+    if outcomes[0].classes is not None:
+        require_classes(outcomes[0].classes)  # only now, so that the owner does not learn of it
     return outcomes[0]
 
 
-def require_role(number: int, given: Offer | Tensor | None) -> None:
+def require_role(number: int, given: Offer | Tensor | None, protocol: PredictionProtocol = _THREE) -> None:
     """Refuse a participant that brings something else than its role needs.
 
     Raises:
         RunError: with the role, and what to type.
     """
-    needed = {CLIENT: (Tensor, "--inputs FILE"), OWNER: (Offer, "--model RUN")}
-    if number >= RANKS:
-        raise RunError(f"client {number} has no role in a private prediction, which clients 0 to {RANKS - 1} have")
+    last = protocol.ranks - 1
+    needed = {CLIENT: (Tensor, "--inputs FILE"), last: (Offer, "--model RUN")}
+    if number > last:
+        raise RunError(f"client {number} has no role in a {protocol} prediction, which clients 0 to {last} have")
     kind, option = needed.get(number, (type(None), "neither --inputs nor --model"))
     if not isinstance(given, kind):
-        raise RunError(f"client {number} of this federation is {ROLES[number]}", option)
+        if number == 1 and protocol is _THREE and isinstance(given, Offer):
+            option += f"; or --protocol {_TWO}, in which it is the model's owner"
+        raise RunError(f"client {number} of this federation is {ROLES[-1 if number == last else number]}", option)

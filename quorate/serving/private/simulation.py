@@ -8,18 +8,23 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.cluster import Cluster
-from quorate.core.errors import RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.units import size
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.privacy.private_prediction import layers
 from quorate.privacy.private_prediction.protocol import LIMIT, require_inputs
+from quorate.privacy.two_party import plan as two_party_plan
+from quorate.privacy.two_party.protocol import require_classes
+from quorate.programs.private_prediction import two_parties
 from quorate.programs.private_prediction.roles import CLIENT, FIRST, OWNER, RANKS, Offer, Outcome, private_prediction
 from quorate.runs import run_folder
 from quorate.runs.final_model import Final
+from quorate.serving.prediction_protocols import PredictionProtocol
 
 _NUMBERS = 1 << 20  # of the largest layer, computed together: they need some hundred MB
 _MOST = 1000
+_MOST_DEFAULT_BYTES = 100 * 10**9  # of a two-party simulation that was not asked for by name: about half an hour
 
 
 @dataclass(frozen=True)
@@ -30,9 +35,10 @@ class Simulated:
         classes: (n,), as the client learns them.
         seconds: virtual ones until the client has them all, with the computing times of this machine.
         sent_bytes: by all ranks.
-        dealt_bytes: of these, by the model's owner: before inputs are known.
-        rounds: between the servers, for each batch.
+        dealt_bytes: of these, by the model's owner: before inputs are known. 0 between two parties.
+        rounds: between the servers, or between the two parties, for each batch.
         batch: inputs in a batch.
+        protocol: The protocol that was simulated.
     """
 
     classes: Tensor
@@ -41,6 +47,7 @@ class Simulated:
     dealt_bytes: int
     rounds: int
     batch: int
+    protocol: PredictionProtocol = PredictionProtocol.THREE_PARTY
 
     def facts(self) -> dict[str, float]:
         """Return the costs by name."""
@@ -49,6 +56,13 @@ class Simulated:
 
     def summary(self) -> list[str]:
         """Return the costs in words."""
+        if self.protocol is PredictionProtocol.TWO_PARTY:
+            return [
+                f"simulated with a client and the model's owner: {self.seconds:.3f} virtual seconds,"
+                f" {self.rounds} rounds per batch of {self.batch}",
+                f"{size(self.sent_bytes)} sent, {size(self.sent_bytes // len(self.classes))} per input",
+                "private only if both follow the protocol (semi-honest); no third party has audited it",
+            ]
         online = self.sent_bytes - self.dealt_bytes
         return [
             f"simulated with a client, two servers and the model's owner: {self.seconds:.3f} virtual seconds,"
@@ -79,6 +93,55 @@ def simulate(final: Final, x: Tensor, cluster: Cluster | None = None) -> Simulat
     return Simulated(classes, simulator.clock, trace.bytes, dealt, outcomes[FIRST].rounds, min(offered.batch, len(x)))
 
 
+def simulate_two_parties(final: Final, x: Tensor, cluster: Cluster | None = None) -> Simulated:
+    """Predict the classes of inputs (n, ...) in a simulation of the client and the model's owner.
+
+    Args:
+        cluster: The machines and links of ranks 0 and 1; None: those of the run's recipe.
+
+    Raises:
+        RunError: naming a layer that is not supported, or that computes too large numbers.
+        DataError: if an input, or a value that the model computes from it, is too large or not finite.
+    """
+    offered, trace = offer(final), Trace(two_parties.RANKS)
+    plan = plan_two_parties(offered, x)
+    machines = _measured(cluster or run_folder.recipe_of(final.run).cluster)
+    simulator = Simulator(two_parties.RANKS, machines, trace=trace)
+    outcome, _ = simulator.run(lambda node: two_parties.two_party_prediction(node, offered if node.rank else x))
+    assert outcome.classes is not None
+    require_classes(outcome.classes)
+    batch = min(plan.batch_size(), len(x))
+    return Simulated(
+        outcome.classes, simulator.clock, trace.bytes, 0, outcome.rounds, batch, PredictionProtocol.TWO_PARTY
+    )
+
+
+def plan_two_parties(offered: Offer, x: Tensor) -> two_party_plan.Plan:
+    """Return the plan of a two-party prediction for inputs (n, ...).
+
+    Raises:
+        RunError: if the protocol can't compute the model.
+        DataError: if it can't take the inputs.
+    """
+    plan = two_party_plan.plan_model(offered.model, offered.shape, offered.largest_input)
+    two_party_plan.require_inputs(plan, x)
+    return plan
+
+
+def find_two_party_obstacle(offered: Offer, x: Tensor, cluster: Cluster | None) -> str | None:
+    """Return why a simulation uses the three-party protocol unless told otherwise; None if it uses two parties."""
+    groups = (
+        [] if cluster is None else [each.ranks for each in cluster.node] + [each.ranks for each in cluster.site or ()]
+    )
+    if any(rank in group for group in groups for rank in range(two_parties.RANKS, RANKS)):
+        return "the cluster describes rank 2 or 3"
+    try:
+        total = plan_two_parties(offered, x).estimate_bytes() * len(x)
+    except (RunError, DataError) as error:
+        return error.problem
+    return f"two parties would send about {size(total)}" if total > _MOST_DEFAULT_BYTES else None
+
+
 def _measured(cluster: Cluster) -> Cluster:
     """Return the links of a cluster, and machines that compute as fast as this one."""
     nodes = tuple(each.model_copy(update={"seconds_per_sample": None}) for each in cluster.node)
@@ -93,7 +156,7 @@ def offer(final: Final) -> Offer:
     """
     layers.of(final.module, owner=False)
     x, _ = next(iter(final.task.test.batches(_MOST)))
-    return Offer(final.module, tuple(x.shape[1:]), batch_size(final.module, x))
+    return Offer(final.module, tuple(x.shape[1:]), batch_size(final.module, x), float(x.abs().max()))
 
 
 @torch.no_grad()
@@ -107,7 +170,7 @@ def batch_size(model: nn.Module, x: Tensor) -> int:
         RunError: naming a layer whose outputs are too large for fixed-point numbers.
     """
     numbers = x[:1].numel()
-    for name, module in model.named_modules():
+    for name, module in model.named_modules(remove_duplicate=False):
         if isinstance(module, nn.Sequential):
             continue
         x = module(x.clone())  # which may work in place

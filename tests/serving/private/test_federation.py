@@ -7,16 +7,19 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch import nn
 
-from quorate.core.errors import RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.programs.private_prediction.roles import Offer
+from quorate.serving.prediction_protocols import PredictionProtocol
 from quorate.serving.private.federation import participate, relay_once, require_role
 from tests.engines.federation_lab import create_identities, run
 from tests.tiny import cnn, randn
 
 FAST = FederationSettings(absence=1.0, reconnect=0.01, chunk=1 << 16)
+TWO, THREE = PredictionProtocol
 X = randn(10, 1, 6, 6)
 
 
@@ -25,15 +28,21 @@ def identities(tmp_path_factory):
     return create_identities(tmp_path_factory.mktemp("identities"), 5)
 
 
-async def predicted(identities, given):
-    """Run the relay and four clients; return what each returns, or its error."""
+async def predicted(identities, given, protocol=THREE):
+    """Run the relay and its clients; return what each returns, or its error."""
     port, log = asyncio.get_running_loop().create_future(), []
     server = ServerIdentity.load(identities)
-    relaying = asyncio.create_task(relay_once(server, "127.0.0.1:0", FAST, log.append, port.set_result))
+    relaying = asyncio.create_task(relay_once(server, "127.0.0.1:0", FAST, log.append, port.set_result, protocol))
     address = f"127.0.0.1:{await port}"
-    own = [ClientIdentity.load(identities.parent / f"c{number}.json") for number in range(4)]
+    own = [ClientIdentity.load(identities.parent / f"c{number}.json") for number in range(protocol.ranks)]
     running = [
-        participate(replace(each, addresses=(address,)), given.get(each.number), settings=FAST, log=log.append)
+        participate(
+            replace(each, addresses=(address,)),
+            given.get(each.number),
+            settings=FAST,
+            log=log.append,
+            protocol=protocol,
+        )
         for each in own
     ]
     return await asyncio.gather(*running, relaying, return_exceptions=True), log
@@ -56,6 +65,53 @@ def test_all_participants_end_with_the_reason_if_one_fails(identities):
     outcomes, _ = run(lambda: predicted(identities, {0: X, 3: Offer(cnn(), (6,), 8)}))
     assert [type(each) for each in outcomes] == [RunError] * 5
     assert all("the model takes (6,)" in each.problem for each in outcomes)
+
+
+@pytest.mark.integration
+def test_two_parties_need_no_other_client(identities):
+    model = cnn()
+    (client, owner, relay), log = run(lambda: predicted(identities, {0: X[:2], 1: Offer(model, (1, 6, 6))}, TWO))
+    assert torch.equal(client.classes, model(X[:2]).argmax(1))
+    assert (owner.classes, relay) == (None, None)
+    assert sum("messages between clients are encrypted" in line for line in log) == 2
+
+
+@pytest.mark.integration
+def test_only_the_client_learns_which_input_is_too_large(identities):
+    given = {0: torch.full((1, 3), 777.0), 1: Offer(nn.Linear(3, 2), (3,))}
+    (client, *others), log = run(lambda: predicted(identities, given, TWO))
+    assert "an input is 777" in client.problem
+    assert [type(each) for each in others] == [RunError] * 2
+    assert not any("is 777" in str(each) for each in (*others, *log))
+
+
+@pytest.mark.integration
+def test_the_owner_does_not_learn_that_a_value_was_out_of_range(identities):
+    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 2))
+    nn.init.constant_(model[0].weight, 100.0)
+    (client, owner, relay), _ = run(
+        lambda: predicted(identities, {0: torch.tensor([[99.0]]), 1: Offer(model, (1,))}, TWO)
+    )
+    assert isinstance(client, DataError)
+    assert (owner.classes, relay) == (None, None)
+
+
+@pytest.mark.integration
+def test_a_relay_can_t_choose_another_protocol_for_the_client(identities):
+    async def connect():
+        port = asyncio.get_running_loop().create_future()
+        relaying = asyncio.create_task(
+            relay_once(ServerIdentity.load(identities), "127.0.0.1:0", FAST, lambda line: None, port.set_result)
+        )
+        client = replace(ClientIdentity.load(identities.parent / "c0.json"), addresses=(f"127.0.0.1:{await port}",))
+        try:
+            await participate(client, X, settings=FAST, log=lambda line: None, protocol=TWO)
+        finally:
+            relaying.cancel()
+            await asyncio.gather(relaying, return_exceptions=True)
+
+    with pytest.raises(RunError, match=r"does not relay a two-party prediction\nhint: .* the same --protocol"):
+        run(connect)
 
 
 @pytest.mark.parametrize(

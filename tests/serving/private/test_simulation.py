@@ -5,12 +5,17 @@ import json
 import numpy as np
 import pytest
 import torch
+from sklearn.datasets import load_digits
 from torch import nn
 
 from quorate.core.errors import RunError
+from quorate.serving.private import simulation
 from quorate.serving.private.simulation import batch_size
 from tests.commands import call, refusal, write_recipe
 from tests.tiny import randn
+
+THREE = ("--private", "--protocol", "three-party")
+LINKS = 'seconds_per_sample = 0.0\nuplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = 10.0\n'
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +30,7 @@ def run(tmp_path_factory):
 def test_private_predictions_are_those_of_the_model(run, tmp_path, monkeypatch, capsys):
     assert call(monkeypatch, "predict", run, "--json") == 0
     plain = json.loads(capsys.readouterr().out)
-    assert call(monkeypatch, "predict", run, "--private", "--json", "--out", tmp_path / "p.npz") == 0
+    assert call(monkeypatch, "predict", run, *THREE, "--json", "--out", tmp_path / "p.npz") == 0
     captured = capsys.readouterr()
     found = json.loads(captured.out)
     assert np.mean(np.array(found["prediction"]) == plain["prediction"]) > 0.99
@@ -38,13 +43,50 @@ def test_private_predictions_are_those_of_the_model(run, tmp_path, monkeypatch, 
         assert written.files == ["prediction"]
 
 
+@pytest.fixture
+def inputs(tmp_path):
+    """A file with five digits."""
+    np.save(tmp_path / "x.npy", (load_digits().data[:5] / 16).astype(np.float32))
+    return tmp_path / "x.npy"
+
+
+@pytest.mark.integration
+def test_two_parties_are_the_default_and_need_a_cluster_of_two(run, inputs, tmp_path, monkeypatch, capsys):
+    assert call(monkeypatch, "predict", run, inputs, "--json") == 0
+    plain = json.loads(capsys.readouterr().out)
+    (tmp_path / "two.toml").write_text(f"[[node]]\nranks = [0, 1]\n{LINKS}")
+    assert call(monkeypatch, "predict", run, inputs, "--private", "--json", "--cluster", tmp_path / "two.toml") == 0
+    captured = capsys.readouterr()
+    found = json.loads(captured.out)
+    assert (found["protocol"], found["prediction"]) == ("two-party", plain["prediction"])
+    assert found["private"].keys() == {"seconds", "sent_bytes", "dealt_bytes", "rounds", "batch"}
+    assert found["private"]["seconds"] > 20 * found["private"]["rounds"]
+    assert "semi-honest" in captured.err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("obstacle", ["describes rank 2 or 3", "takes numbers below 128", "would send about"])
+def test_three_parties_take_over_with_a_note(obstacle, run, inputs, tmp_path, monkeypatch, capsys):
+    (tmp_path / "machines.toml").write_text(f"[[node]]\nranks = [0, 1, 2, 3]\n{LINKS}" if "rank" in obstacle else LINKS)
+    if "128" in obstacle:
+        np.save(inputs, 200 * np.load(inputs))
+        assert obstacle in refusal(monkeypatch, capsys, "predict", run, inputs, "--private", "--protocol", "two-party")
+    elif "send" in obstacle:
+        monkeypatch.setattr(simulation, "_MOST_DEFAULT_BYTES", 1000)
+    words = ("predict", run, inputs, "--private", "--json", "--cluster", tmp_path / "machines.toml")
+    assert call(monkeypatch, *words) == 0
+    captured = capsys.readouterr()
+    assert json.loads(captured.out)["protocol"] == "three-party"
+    assert obstacle in " ".join(captured.err.split())
+
+
 def test_slower_links_cost_time(run, tmp_path, monkeypatch, capsys):
     text = 'seconds_per_sample = 0.0\nuplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = '
     (tmp_path / "near.toml").write_text(text + "0.0")
     (tmp_path / "far.toml").write_text(text + '"10 s"')
     seconds = []
     for name in ("near", "far"):
-        assert call(monkeypatch, "predict", run, "--private", "--json", "--cluster", tmp_path / f"{name}.toml") == 0
+        assert call(monkeypatch, "predict", run, *THREE, "--json", "--cluster", tmp_path / f"{name}.toml") == 0
         seconds.append(json.loads(capsys.readouterr().out)["private"]["seconds"])
     assert seconds[1] - seconds[0] > 8 * 20
 
@@ -54,6 +96,7 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
     said = refusal(monkeypatch, capsys, "predict", run, tmp_path / "large.npy", "--private")
     assert said.startswith("an input is 10000, and private prediction takes numbers below 4096")
     assert "--private --cluster" in refusal(monkeypatch, capsys, "predict", run, "--cluster", "mixed")
+    assert "--private --protocol" in refusal(monkeypatch, capsys, "predict", run, "--protocol", "two-party")
 
 
 def test_a_layer_with_too_large_outputs_is_named():

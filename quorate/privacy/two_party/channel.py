@@ -1,0 +1,58 @@
+"""The messages of one party, as arrays that are written and read in an agreed order."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from math import prod
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from quorate.core.errors import RunError
+
+T = TypeVar("T")
+Array = NDArray[Any]
+Steps = Generator[None, None, T]
+"""A party's computation. At each `yield`, what it has written is sent, and the other party's next message arrives."""
+
+SAME_VERSION = "use the same version of quorate on both machines"
+
+
+class Channel:
+    """The message that a party is writing, and the one that it has received last."""
+
+    def __init__(self) -> None:
+        self._written: list[Array] = []
+        self._unread: Array = np.empty(0, np.uint8)
+
+    def write(self, array: Array) -> None:
+        """Append an array to the next message. The array must not change until `flush`."""
+        self._written.append(np.ascontiguousarray(array).reshape(-1).view(np.uint8))
+
+    def read(self, shape: Sequence[int], dtype: DTypeLike = np.uint64) -> Array:
+        """Return a copy of the next array of the received message.
+
+        Raises:
+            RunError: if the message is too short.
+        """
+        count = prod(shape) * np.dtype(dtype).itemsize
+        if count > len(self._unread):
+            raise RunError("the other party's message is too short", SAME_VERSION)
+        part, self._unread = self._unread[:count], self._unread[count:]
+        return part.copy().view(dtype).reshape(shape)
+
+    def flush(self) -> Array:
+        """Return the message (bytes,) that has been written, and begin a new one.
+
+        Raises:
+            RunError: if a part of the received message has not been read.
+        """
+        if len(self._unread):
+            raise RunError(f"the other party's message is {len(self._unread)} bytes too long", SAME_VERSION)
+        parts, self._written = self._written, []
+        return np.concatenate(parts) if parts else np.empty(0, np.uint8)
+
+    def receive(self, message: Array) -> None:
+        """Accept the other party's next message (bytes,), uint8."""
+        self._unread = message
