@@ -18,9 +18,9 @@ from quorate.core.keys import Unsealer
 from quorate.federated import Reply, Request
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.openings import digest_request, get_simulated_key, is_signed_upload, unseal_opening
-from quorate.federated.protected_updates import NAME, TERMS, WEIGHT, ProtectedUpdates
+from quorate.federated.protected_updates import NAME, TERMS, UNIT, WEIGHT, ProtectedUpdates
 from quorate.privacy.fixed_point import MultiplePrecision
-from quorate.privacy.secure_aggregation import Participant, Words
+from quorate.privacy.secure_aggregation import Participant, Refused, Words
 from quorate.privacy.secure_aggregation._openings import repeat_participant
 
 _EXACT = ("samples", "steps", WEIGHT)  # numbers of a reply that no rounding changes
@@ -55,6 +55,9 @@ class UploadAuditor:
         """
         if reply.round != request.round or not is_signed_upload(reply, digest_request(request), self.identity):
             return "the client has not signed this upload as its reply to this request"
+        numbers = request.numbers
+        if not (all(map(math.isfinite, numbers.values())) and numbers.get(TERMS, 0) >= 1 and UNIT in numbers):
+            return "no correct client replies to this request"
         try:
             return self._recompute(reply, request, transcript)
         except QuorateError as error:
@@ -138,7 +141,10 @@ def _repeat_masks(
     """Return the upload that a client would have made of zeros: its masks, followed by what removes them."""
     zeros = tuple(torch.zeros_like(each) for each in protected.words)
     announcement = {name: request.tensors[name] for name in protected.announcement}
-    return protected.protocol.protect(zeros, announcement, make_view())
+    try:
+        return protected.protocol.protect(zeros, announcement, make_view())
+    except ValueError as error:
+        raise Refused("the request holds an invalid public key") from error
 
 
 def _compare_numbers(sent: Mapping[str, float], right: Mapping[str, float], tolerance: float) -> str | None:

@@ -65,7 +65,7 @@ class AuditorSessions:
         self._identities: dict[int, bytes] = {}
         self._refusals: dict[str, str] = {}
         self._audit: _Audit | None = None
-        self._finished = False
+        self._finished = self._closed = False
 
     @property
     def are_connected(self) -> bool:
@@ -192,10 +192,12 @@ class AuditorSessions:
             return audit if audit is not None and audit.auditor is auditor and audit.confirmed is None else None
 
         def is_replaced() -> bool:
-            return self._streams.get(auditor.name) is not context
+            return self._streams.get(auditor.name) is not context or self._closed
 
         while True:
             await wait_until(sessions, lambda: self._finished or is_replaced() or find_open() is not None, float("inf"))
+            if self._closed:
+                return
             if self._finished or is_replaced():
                 other = Refusal(why="another process has connected with the same certificate", final=True)
                 await context.write(frame(End(measures={}) if self._finished else other))
@@ -211,6 +213,11 @@ class AuditorSessions:
             if audit.confirmed is None:
                 audit.confirmed = verdict.confirmed
             sessions.changed.set()
+
+    def close(self) -> None:
+        """End all streams, which a port that several runs share would keep open; auditors connect again."""
+        self._closed = True
+        self._server.sessions.changed.set()
 
     async def end_run(self) -> None:
         """Inform the auditors that are connected that the run is finished."""

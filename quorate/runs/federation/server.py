@@ -6,7 +6,7 @@ It writes the same run folder as a simulation; the state that it needs after a c
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -342,7 +342,11 @@ async def _serve(
             streams = {} if server.auditors is None else {AUDIT: server.auditors.serve}
             async with grpc_server(server.sessions, identity, rules, address, streams) as port:
                 on_listening(port)
-                async with companion(server) if companion is not None else nullcontext():
+                async with AsyncExitStack() as active:
+                    if server.auditors is not None:
+                        active.callback(server.auditors.close)
+                    if companion is not None:
+                        await active.enter_async_context(companion(server))
                     parameters = await server.run(rounds.program)
                     rounds.end(parameters)
                     traffic = trace.summary()

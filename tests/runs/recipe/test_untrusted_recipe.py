@@ -62,3 +62,8 @@ def test_what_is_no_recipe_is_refused():
     for text in ("a = ", "task = 3", "x = " + "[" * 5000):
         with pytest.raises(RunError):
             require_harmless(text)
+
+
+def test_a_strangers_recipe_may_not_choose_an_auditor():
+    with pytest.raises(RunError, match="names `auditors`"):
+        require_harmless(tomli_w.dumps(PLAIN | {"privacy": {"auditors": [{"name": "lab", "key": "ab" * 32}]}}))

@@ -333,3 +333,25 @@ def test_the_officer_reads_what_the_gates_have_recorded(ward, tmp_path):
     assert f"Epsilon is at most {PLDAccountant().compose(steps, 20).get_epsilon(1e-5):.3g}" in page.read_text()
     assert "Columns that were held back" in page.read_text()
     assert messages.read_text().splitlines()[1].endswith(",160,noise of this site")
+
+
+AUDITOR = "ab" * 32
+
+
+def offer_audits(ward):
+    id = ward.offer(f'secure_aggregation = true\nauditors = [{{name = "lab", key = "{AUDITOR}"}}]')
+    path = ward.site.recipe(id)
+    path.write_text(path.read_text().replace("quorum = 3", "quorum = 3\naudits = 1"))
+    return id
+
+
+def test_a_training_with_an_auditor_needs_a_rule_that_lists_its_key(ward):
+    assert "`auditors` does not list" in ward.decide(offer_audits(ward)).why
+    assert "`auditors`" not in ward.decide(offer_audits(ward), auditors=(AUDITOR,)).why
+
+
+@pytest.mark.usefixtures("without_early_answer")
+def test_the_gate_opens_no_update_to_an_auditor_that_the_server_has_chosen(ward):
+    id = offer_audits(ward)
+    assert ward.take_part(id, rounds(1), auditors=("cd" * 32,)) == []
+    assert "`auditors` does not list" in ward.site.load(id).why
