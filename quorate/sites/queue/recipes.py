@@ -26,7 +26,7 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
 
     Args:
         name: the training's.
-        clients: their number.
+        clients: the number of all that are invited; the last of them are the recipe's `auditors`, if it has any.
 
     Raises:
         QuorateError: if clients could not train by it.
@@ -34,7 +34,9 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
     whole = read_recipe(path)[1]
     if not isinstance(whole.get("program"), dict):
         raise RecipeError(f"`{path}` has no table [program]", 'write [program], and below it name = "federated"')
-    program = dict(whole["program"])
+    program, privacy = dict(whole["program"]), whole.get("privacy")
+    if isinstance(privacy, Mapping) and isinstance(privacy.get("auditors"), list):
+        clients -= len(privacy["auditors"])
     whole["workers"] = max(1, clients)
     folder = path.parent.resolve()
     if "cohort" in registry.settings(registry.find("program", program.get("name"), folder)):
