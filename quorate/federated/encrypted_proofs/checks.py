@@ -54,7 +54,7 @@ def check_encrypted_proofs(
     if not isinstance(exchange.codec, Identity):
         raise RecipeError(f"encrypted proofs can't check updates encoded by {exchange.codec}", "leave out [[codec]]")
     if not isinstance(settings.downlink, Identity):
-        raise RecipeError(f"encrypted proofs need the exact model, not {settings.downlink}", "leave out [downlink]")
+        raise RecipeError(f"encrypted proofs need the exact model, not {settings.downlink}", "leave out [[downlink]]")
     for name in _UNSUPPORTED:
         if getattr(privacy, name) != PrivacySettings.model_fields[name].default:
             raise RecipeError(

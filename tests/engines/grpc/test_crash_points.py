@@ -31,6 +31,7 @@ KINDS = {
     "pairwise": SECURE | {"privacy": {"secure_aggregation": "pairwise"}},
     "homomorphic": SECURE | {"privacy": {"secure_aggregation": "homomorphic"}},
     "openfhe": SECURE | {"privacy": {"secure_aggregation": {"name": "homomorphic", "library": "openfhe"}}},
+    "encrypted_proofs": SECURE | {"privacy": {"secure_aggregation": "encrypted_proofs"}},
     "central": NOISY | {"privacy": NOISE, "selection": {"name": "poisson"}},
     "tree": NOISY | {"privacy": NOISE | {"noise": "tree"}},
 }
@@ -45,6 +46,7 @@ class Runs:
 
     def __init__(self, folder, kind):
         self.folder, self.recipe, self.noisy = folder, recipe(**KINDS[kind]), kind in ("central", "tree")
+        self.tolerance = 1e-2 if self.noisy else 1e-4 if kind == "encrypted_proofs" else 1e-6
         self.identities, self.data = create_identities(folder, 3), data_folders(folder, SIZES)
         self.undisturbed, self.result = self.run(None)
 
@@ -54,7 +56,7 @@ class Runs:
         result = run(lambda: lab.run(self.recipe, self.data))
         where = lab.disk / "run"
         expected = averaged([SIZES] * 2, weighted=not self.noisy)
-        torch.testing.assert_close(trained(where), expected, rtol=0, atol=1e-2 if self.noisy else 1e-6)
+        torch.testing.assert_close(trained(where), expected, rtol=0, atol=self.tolerance)
         assert [(line["step"], line["clients"]) for line in read_lines(where / "metrics.jsonl")] == [(1, 3), (2, 3)]
         rounds = [(line["round"], line["accepted"], line["refused"]) for line in read_lines(where / "rounds.jsonl")]
         assert rounds == [(1, [0, 1, 2], []), (2, [0, 1, 2], [])]
@@ -104,6 +106,7 @@ def require_charged(found, disk):
         ("key_holders", [Point(0, "send ask train", 2), Point(1, "send ask sum", 1), Point(0, COMMITTED, 1)]),
         ("pairwise", [Point(1, "send ask shares", 5), Point(1, RESULT_STORED, 1), Point(0, COMMITTED, 1)]),
         ("homomorphic", [Point(1, "send ask sum", 1)]),
+        ("encrypted_proofs", [Point(1, "send ask verdicts", 1), Point(1, RESULT_STORED, 1)]),
         ("central", [Point(0, RESULT_STORED, 1), Point(0, COMMITTED, 1), Point(1, "send ask train", 2)]),
     ],
 )

@@ -355,3 +355,13 @@ def test_the_gate_opens_no_update_to_an_auditor_that_the_server_has_chosen(ward)
     id = offer_audits(ward)
     assert ward.take_part(id, rounds(1), auditors=("cd" * 32,)) == []
     assert "`auditors` does not list" in ward.site.load(id).why
+
+
+@pytest.mark.integration
+def test_encrypted_rows_leave_only_if_a_rule_allows_it(ward):
+    id = ward.offer('secure_aggregation = "encrypted_proofs"')
+    assert ward.take_part(id, rounds(1)) == []
+    assert "`encrypted_rows = false`" in ward.site.load(id).why
+    recipe = parse(ward.site.recipe(id).read_text(), "study", ward.place.home)
+    protocol = recipe.exchange.privacy.protocol
+    assert list(violations.of_protocol(protocol, 3, make_rules(encrypted_rows=True))) == []
