@@ -12,7 +12,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.core.keys import SIGNATURE_BYTES, Signer, is_signed
 
-_FIELDS = struct.Struct("<IIId32s32s32s32s32s32s")
+_FIELDS = struct.Struct("<IIId32s32s32s32s32s32s32s")
 _PURPOSE = b"quorate encrypted proofs: upload "
 RECEIPT_BYTES = _FIELDS.size + SIGNATURE_BYTES
 
@@ -28,6 +28,7 @@ class Receipt:
         weight: The factor of its update in the sum.
         keys: The digest of the public keys, which are new in each run.
         model: The digest of the parameters from which it has trained.
+        statement: The digest of the training that it proves.
         table: The digest of the encrypted rows in this upload; only the first upload holds any.
         proof: The digest of the encrypted update and intermediate values.
         seconds: The digest of the update's second polynomials, which the key holder needs to open a sum.
@@ -40,6 +41,7 @@ class Receipt:
     weight: float
     keys: bytes
     model: bytes
+    statement: bytes
     table: bytes
     proof: bytes
     seconds: bytes

@@ -22,7 +22,7 @@ from quorate.federated import NoClientsLeft, Reply, Request, Server
 from quorate.federated.encrypted_proofs import FORGED
 from quorate.federated.encrypted_proofs.key_holder import KEYS, Verdict
 from quorate.federated.encrypted_proofs.receipts import Receipt, compute_digest, read_receipt, to_bytes, to_tensor
-from quorate.federated.encrypted_proofs.statements import require_size, view_round
+from quorate.federated.encrypted_proofs.statements import digest_statement, require_size, view_round
 from quorate.federated.encrypted_proofs.uploads import COMMITTED, MOST_QUERIES, ProvenUpdates, digest_upload
 from quorate.federated.protected_updates import NAME, WEIGHT, ProtectedUpdates, Revealed
 from quorate.federated.round_settings import RoundSettings
@@ -128,6 +128,8 @@ class ProvenRounds(SecureRounds):
             if (problem := _compare_rows(commitments.get(reply.client), receipt, rows)) is not None:
                 return problem
             statement = self._make_statement(receipt)
+            if receipt.statement != digest_statement(statement):
+                return "it proves another training than the server's: compare the recipes, `l2`, and versions of torch"
             require_size(statement)
             counts, expected_counts = (len(rows) or statement.counts.rows, len(update), len(witness)), statement.counts
             if counts != expected_counts:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.federated.algorithms import Algorithm
+from quorate.federated.encrypted_proofs.receipts import compute_digest, to_tensor
 from quorate.federated.local import Local, LocalSettings, LocalWork
 from quorate.privacy.encrypted_proofs.network import Network
 from quorate.privacy.encrypted_proofs.statement import Statement, count_row_ciphertexts
@@ -59,6 +60,16 @@ def make_statement(
         weight_decay=float(settings.get("weight_decay", 0)),
         proximal=work.proximal,
     )
+
+
+def digest_statement(statement: Statement) -> bytes:
+    """Return the digest of a statement's settings and batches.
+
+    A client that differs from the server in them would fail its check although it is honest.
+    """
+    factors = statement.value_range, statement.momentum, statement.weight_decay, statement.proximal
+    numbers = torch.tensor([*factors, *statement.learning_rates], dtype=torch.float64)
+    return compute_digest(to_tensor(repr(statement.network).encode()), numbers, *statement.batches)
 
 
 def require_size(statement: Statement) -> None:

@@ -24,6 +24,7 @@ from quorate.federated.encrypted_proofs.receipts import RECEIPT_BYTES, Receipt, 
 from quorate.federated.encrypted_proofs.statements import (
     LEAST_WEIGHT,
     MOST_CIPHERTEXTS,
+    digest_statement,
     make_statement,
     plan_training,
     require_size,
@@ -152,7 +153,11 @@ class ProvenUpdates(ProtectedUpdates):
         is_committed = bool(request.tensors[COMMITTED][0][own.number])
         rows = torch.empty(0, *CIPHERTEXT, dtype=torch.int64) if is_committed else encrypt_rows(table, keys)
         self._count_upload(own)
-        digests = compute_digest(parameters), *digest_upload(proof.update, proof.witness, rows)
+        digests = (
+            compute_digest(parameters),
+            digest_statement(statement),
+            *digest_upload(proof.update, proof.witness, rows),
+        )
         receipt = Receipt(own.number, request.round, len(table), weight, digest, *digests).sign(own.signer)
         return {NAME: Ragged((receipt, proof.update, proof.witness, rows))}, {**numbers, "loss": 0.0, WEIGHT: weight}
 

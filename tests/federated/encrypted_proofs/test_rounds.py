@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -9,8 +11,11 @@ from safetensors.torch import load_file
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.core.messages import Ragged
+from quorate.core.prng import Rand
 from quorate.federated.encrypted_proofs import key_holder
+from quorate.federated.encrypted_proofs.statements import plan_training
 from quorate.federated.encrypted_proofs.uploads import COMMITTED, ProvenUpdates
+from quorate.federated.local import train
 from quorate.federated.round_log import read_rounds
 from quorate.privacy.secure_aggregation import Refused
 from quorate.runs import run as runs
@@ -85,12 +90,17 @@ def test_a_run_ends_without_verdicts_and_is_resumed_to_the_same_bits(tmp_path, m
     assert not result.get("excluded")
 
 
-def test_other_rows_and_unsigned_ciphertexts_are_refused(tmp_path, monkeypatch):
+def test_other_rows_unsigned_ciphertexts_and_other_batches_are_refused(tmp_path, monkeypatch):
     make_upload = ProvenUpdates.make_upload
 
     def deviate(self, update, numbers, request, local, own):
         if (own.number, request.round) == (3, 1):  # encrypts its rows anew, and signs them
-            request = type(request)(1, {**request.tensors, COMMITTED: (torch.zeros(5),)}, request.numbers)
+            request = replace(request, tensors={**request.tensors, COMMITTED: (torch.zeros(6),)})
+        if (own.number, request.round) == (5, 1):  # an honest client with another seed
+            local = replace(local, rand=Rand(1))
+            parameters = request.tensors["parameters"][0]
+            work = plan_training(self.algorithm, local, parameters)
+            update = parameters - train(self.training.gradient, local.layout, work).parameters
         messages, numbers = make_upload(self, update, numbers, request, local, own)
         if (own.number, request.round) == (4, 1):
             receipt, update, witness, rows = messages["protected"]
@@ -98,10 +108,11 @@ def test_other_rows_and_unsigned_ciphertexts_are_refused(tmp_path, monkeypatch):
         return messages, numbers
 
     monkeypatch.setattr(ProvenUpdates, "make_upload", deviate)
-    simulate(tmp_path, workers=5, program={"cohort": 5})
+    simulate(tmp_path, workers=6, program={"cohort": 6})
     last = read_rounds(tmp_path)[-1]
     assert last["accepted"] == [0, 1, 2]
     assert {each["client"]: each["why"] for each in last["refused"]} == {
         3: "it sends other rows than those to which it has committed in round 1",
         4: "its ciphertexts are not those that it has signed",
+        5: "it proves another training than the server's: compare the recipes, `l2`, and versions of torch",
     }
