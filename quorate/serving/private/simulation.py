@@ -83,6 +83,8 @@ def simulate(final: Final, x: Tensor, cluster: Cluster | None = None) -> Simulat
     """
     offered = offer(final)
     require_inputs(x)
+    for part in x.split(offered.batch):  # the servers can't notice values out of range
+        batch_size(final.module, part.to(next(final.module.parameters(), part).dtype))
     trace = Trace(RANKS)
     simulator = Simulator(RANKS, _measured(cluster or run_folder.recipe_of(final.run).cluster), trace=trace)
     given: dict[int, Tensor | Offer] = {CLIENT: x, OWNER: offered}

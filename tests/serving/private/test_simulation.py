@@ -8,7 +8,8 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateError, RunError
+from quorate.runs import final_model
 from quorate.serving.private import simulation
 from quorate.serving.private.simulation import batch_size
 from tests.commands import call, refusal, write_recipe
@@ -97,6 +98,16 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
     assert said.startswith("an input is 10000, and private prediction takes numbers below 4096")
     assert "--private --cluster" in refusal(monkeypatch, capsys, "predict", run, "--cluster", "mixed")
     assert "--private --protocol" in refusal(monkeypatch, capsys, "predict", run, "--protocol", "two-party")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("simulate", [simulation.simulate, simulation.simulate_two_parties])
+def test_values_out_of_range_are_refused_although_the_test_data_fit(run, simulate):
+    final = final_model.load(run)
+    first = next(each for each in final.module.modules() if isinstance(each, nn.Linear))
+    nn.init.constant_(first.weight, 1.0)
+    with pytest.raises(QuorateError, match=r"below (4096|2048)"):
+        simulate(final, torch.full((1, 64), 100.0))
 
 
 def test_a_layer_with_too_large_outputs_is_named():
