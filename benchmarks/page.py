@@ -63,7 +63,10 @@ TOPICS: Mapping[str, Sequence[str]] = {
         *("defences", "aggregators", "attacks_on_vectors", "equivocation"),
         *("draco", "draco_same", "draco_table", "blind_vote", "reactive"),
     ),
-    "Proofs and audits": ("proofs", "forgeries", "fuzz_proofs", "audits", "encrypted_forgeries", "encrypted_costs"),
+    "Proofs and audits": (
+        *("proofs", "forgeries", "rounding", "fuzz_proofs", "audits"),
+        *("encrypted_forgeries", "encrypted_costs"),
+    ),
     "Privacy": (
         *(
             "secure_aggregation",

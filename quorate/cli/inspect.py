@@ -23,6 +23,9 @@ def check(
     details: Annotated[
         bool, typer.Option("--details", help="Print all that is known, e.g. the cost of messages of several sizes.")
     ] = False,
+    proof: Annotated[
+        bool, typer.Option("--proof", help="Also refuse what `quorate proof record` would refuse.")
+    ] = False,
 ) -> None:
     """Check a recipe without running it: what is sent, who can read it, what it will cost, or why it can't work."""
     from quorate.runs import forecast, workloads
@@ -30,6 +33,10 @@ def check(
     from quorate.runs.recipe.summary import collective_name, essential, summary
 
     chosen = runs.load_recipe(recipe, None, workers, cluster)
+    if proof:
+        from quorate.cli.proof_arguments import require_provable
+
+        require_provable(chosen, data)
     found = workloads.of(chosen, chosen.workers).details(chosen, data)
     lines = [*summary(chosen), *found.lines]
     lines[2:2] = forecast.summary(chosen, data)  # after the program and the workers

@@ -11,8 +11,8 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, RunFolder, err_console, out_console, print_result, progress_bar, shown
 from quorate.cli.proof_arguments import (
-    choose_rules,
     claim_in,
+    describe_outcome,
     procedure_of,
     public_key,
     segment_line,
@@ -151,6 +151,7 @@ def show(
         "worker": f"{claim.worker}, signature {'valid' if valid else 'INVALID'}",
         "nonce": job.nonce or "none: it may be a replayed proof",
         "training": f"{job.steps} steps on {job.samples} samples, a checkpoint every {job.every} steps",
+        "version": claim.quorate or "0.3 or earlier",
         "platform": ", ".join(f"{name} {value}" for name, value in claim.platform.model_dump().items()),
         **{name: json.dumps(value) for name, value in job.declared.items()},
     }
@@ -166,7 +167,7 @@ def challenge(
     forged: Forged = 0.1,
     ends: Annotated[
         bool,
-        typer.Option("--ends", help="Also request the checkpoints at the segments' ends, which --tolerance needs."),
+        typer.Option("--ends", help="Also request the further checkpoints that --tolerance needs."),
     ] = False,
     sealed: Annotated[
         bool, typer.Option("--sealed", help="Request a response that is encrypted to a new key.")
@@ -192,6 +193,7 @@ def challenge(
 def _rules_of(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
     """Return `choose_rules` for a complete proof, in which they don't depend on a challenge."""
     from quorate.proofs.response import Proof
+    from quorate.runs.proofs.rules import choose_rules
 
     stored = Proof(proof, procedure)
     return choose_rules(procedure, stored.claim, stored, range(stored.claim.job.checkpoints - 1), tolerance)
@@ -240,13 +242,14 @@ def verify(
     data: Data = None,
     as_json: Json = False,
 ) -> None:
-    """Verify a proof by recomputing random segments of the training. Exit status 1 if it is rejected."""
+    """Verify a proof by recomputing random segments of the training. Exit status 1 unless it is accepted."""
     from quorate.proofs import response
     from quorate.proofs import verification as verifier
     from quorate.proofs.calibration import Calibration
     from quorate.proofs.challenge import Challenge, draw_challenge, required_segments
     from quorate.proofs.claim import read_document
     from quorate.proofs.keys import Unsealer, read_key
+    from quorate.runs.proofs.rules import choose_rules
 
     procedure = procedure_of(trained, size, data)
     allowed = None if tolerance is None else read_document(tolerance, Calibration).tolerance
@@ -292,9 +295,6 @@ def verify(
         for line in verdict_lines(commitment, verdict):
             out_console.print(line, markup=False)
     if not verdict.accepted:
-        explain = getattr(procedure, "explain_rejection", None)
-        if not as_json and explain is not None and (reason := explain(commitment.job.rand)) is not None:
-            out_console.print(reason, markup=False)
         raise typer.Exit(1)
 
 
@@ -331,7 +331,7 @@ def dispute(
     size: Size = None,
     data: Data = None,
 ) -> None:
-    """Compare two proofs of one training: find the first step that differs, and which of them is correct."""
+    """Compare two proofs of one training: recompute the first segment that differs, and name who is wrong in it."""
     from quorate.proofs.dispute import Prover, settle
 
     agreed = procedure_of(trained, size, data)
@@ -344,13 +344,8 @@ def dispute(
     if old_rules:
         out_console.print(_OLD_RULES.format(procedure))
     provers = Prover(one, procedure), Prover(other, procedure)
-    outcome, steps = settle(*provers, procedure), provers[0].claim.job.steps
-    if outcome.step is None:
-        out_console.print("the results are equal")
-        return
-    out_console.print(f"first difference: step {outcome.step} of {steps}, found with {outcome.comparisons} comparisons")
-    for folder, correct in zip((one, other), outcome.correct, strict=True):
-        out_console.print(f"{folder}: {'correct' if correct else 'INCORRECT'}", markup=False)
+    for line in describe_outcome(settle(*provers, procedure), (one, other), provers[0].claim.job.steps):
+        out_console.print(line, markup=False)
 
 
 @app.command("audit-server", rich_help_panel=_VERIFY)

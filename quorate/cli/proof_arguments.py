@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING
 
 from quorate.core.errors import DataError, QuorateError, RecipeError
 
 if TYPE_CHECKING:
     from quorate.proofs.claim import Claim, Job
+    from quorate.proofs.dispute import Outcome
     from quorate.proofs.procedure import Procedure
-    from quorate.proofs.response import CheckpointSource
-    from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
+    from quorate.proofs.verification import SegmentResult, Verdict
+    from quorate.runs.recipe.recipe import Recipe
 
 _FORGED_SHARES = (0.5, 0.1, 0.01)  # for which the probability of detection is printed
 
@@ -41,34 +43,15 @@ def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure
     return loop
 
 
-def choose_rules(
-    procedure: Procedure,
-    claim: Claim,
-    checkpoints: CheckpointSource,
-    segments: Sequence[int],
-    tolerance: Tolerance | None = None,
-) -> tuple[Procedure, bool]:
-    """Return the training by the rules that hold for a whole proof, and whether they are those of an earlier version.
+def require_provable(recipe: Recipe, data: Path | None) -> None:
+    """Refuse a recipe as `quorate proof record` would.
 
-    A claim names no version. If its settings fit both rules, the first of the segments that tells them apart decides.
+    Raises:
+        QuorateError: with the setting to change.
     """
-    from quorate.proofs.verification import verify
     from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 
-    if not isinstance(procedure, RecipeProcedure):
-        return procedure, False
-    chosen, *others = candidates = procedure.candidates(claim.job)
-    with suppress(DataError):  # of another determinism class, which the command reports if it matters
-        for number in segments if others else ():
-            new, old = (
-                verify(claim, checkpoints, [number], each, nonce=claim.job.nonce, tolerance=tolerance).segments
-                for each in candidates
-            )
-            if new and old and old[0].distance < new[0].distance:
-                return others[0], True
-            if not new or new != old or new[0].error is not None:
-                break
-    return chosen, chosen.old_rules
+    RecipeProcedure(recipe, recipe.workers, data).require_recordable(recipe.rand)
 
 
 def claim_in(path: Path) -> Claim:
@@ -111,8 +94,12 @@ def segment_line(job: Job, segment: SegmentResult) -> str:
     """Return a line on a recomputed segment."""
     steps = f"steps {job.step_of(segment.number) + 1} to {job.step_of(segment.number + 1)}"
     if segment.error is not None:
-        return f"{steps}: INVALID: {segment.error}"
-    return f"{steps}: " + ("equal bits" if segment.distance == 0 else f"relative distance {segment.distance:.2g}")
+        return f"{steps}: {'INVALID' if segment.doubt is None else 'differs'}: {segment.error}"
+    if segment.exact and not segment.distance:
+        return f"{steps}: equal bits"
+    rest = f", of optimizer state {segment.rest_distance:.2g}" if segment.rest_distance else ""
+    outlier = f"; {segment.excess:.3g} times what rounding explains" if segment.excess > 1 else ""
+    return f"{steps}: relative distance {segment.distance:.2g}{rest}{outlier}"
 
 
 def detection_probability(count: int, segments: int, forged: float) -> float:
@@ -133,13 +120,14 @@ def detection_probability(count: int, segments: int, forged: float) -> float:
 def verdict_lines(claim: Claim, verdict: Verdict) -> Iterator[str]:
     """Yield the lines of a verdict, with the probability of detecting a forgery."""
     for error in verdict.errors:
-        yield f"INVALID: {error}"
+        yield f"{'INVALID' if verdict.doubt is None else 'differs'}: {error}"
     if not verdict.accepted:
-        yield "rejected"
+        yield "rejected" if verdict.doubt is None else f"not verified, but the worker may be honest: {verdict.doubt}"
         return
     segments, count = claim.job.checkpoints - 1, len(verdict.segments)
     how = "compared bit by bit" if verdict.exact else "compared within the tolerance"
     yield f"accepted: {count} of {segments} segments, {verdict.cost:.1%} of the training, recomputed and {how}"
+    yield from _describe_distances(verdict)
     if count < segments:
         chances = [
             f"{detection_probability(count, segments, share):.0%} if {share:.0%} of the segments were forged"
@@ -151,25 +139,77 @@ def verdict_lines(claim: Claim, verdict: Verdict) -> Iterator[str]:
         yield "no nonce: it may be a replayed proof, or that of another worker"
 
 
+def _describe_distances(verdict: Verdict) -> Iterator[str]:
+    """Yield the lines on the distances that were found within a tolerance."""
+    if verdict.tolerance is None or not verdict.segments:
+        return
+    weights, rest = ([getattr(each, name) for each in verdict.segments] for name in ("distance", "rest_distance"))
+    for name, found, limit in (
+        ("weights", weights, verdict.tolerance.weights),
+        ("optimizer state", rest, verdict.tolerance.rest),
+    ):
+        if name == "weights" or any(found):
+            yield (
+                f"relative distance of {name}: median {median(found):.2g}, largest {max(found):.2g},"
+                f" tolerance {limit:.2g}"
+            )
+    yield (
+        f"farther than rounding explains: {len(verdict.outliers)} of {len(verdict.segments)} segments;"
+        " a forgery within the distances found is not ruled out"
+    )
+
+
+def describe_outcome(outcome: Outcome, folders: Sequence[Path], steps: int) -> Iterator[str]:
+    """Yield the lines on a dispute between the proofs in two folders, for a training of so many steps."""
+    rest = "`quorate proof verify --all` checks a whole proof"
+    if outcome.step is None:
+        yield f"the results are equal; no step was recomputed, so that both may be forged alike: {rest}"
+        return
+    if outcome.recomputed:
+        checked = f"steps {outcome.recomputed[0]} to {outcome.step}"
+        yield f"first difference: at the checkpoint of step {outcome.step} of {steps}; {checked} were recomputed"
+    else:
+        checked = "its initial weights"
+        yield "first difference: the initial weights; no step was recomputed"
+    for folder, correct in zip(folders, outcome.correct, strict=True):
+        yield f"{folder}: " + (f"correct in {checked}; only this was checked" if correct else "INCORRECT")
+    if any(outcome.correct) and len(outcome.recomputed) < steps:
+        yield f"other steps may be forged, too: {rest}"
+
+
 def verdict_json(verdict: Verdict, old_rules: bool = False) -> str:
     """Return a verdict as `quorate proof verify --json` prints it.
 
     Keys:
         accepted: whether there is no error.
         wrong: why the claim itself is invalid; [] if it is valid.
-        parts: of each recomputed segment: `part`, its number, `wrong`, its error or null, and `apart`, the relative
-            distance of its end from the recomputed one.
+        parts: of each recomputed segment: `part`, its number, `wrong`, its error or null, `apart`, the relative
+            distance of its weights from the recomputed ones, `rest_apart`, that of optimizer state and everything else,
+            and `excess`, the distance as a multiple of the largest that rounding explains.
         cost: recomputed steps, as a share of the training.
-        exact: whether bits were compared.
+        exact: whether equal bits were required; false if a tolerance was applied.
+        tolerance: the tolerance that was applied, for `weights` and `rest`; null if equal bits were required.
+        doubt: if the proof is not accepted, why the worker may be honest all the same; otherwise null.
         old_rules: true if the rules of an earlier version were applied; otherwise left out.
     """
     return json.dumps(
         {
             "accepted": verdict.accepted,
             "wrong": list(verdict.errors),
-            "parts": [{"part": each.number, "wrong": each.error, "apart": each.distance} for each in verdict.segments],
+            "parts": [
+                {
+                    "part": each.number,
+                    "wrong": each.error,
+                    "apart": each.distance,
+                    "rest_apart": each.rest_distance,
+                    "excess": each.excess,
+                }
+                for each in verdict.segments
+            ],
             "cost": verdict.cost,
             "exact": verdict.exact,
+            "tolerance": None if verdict.tolerance is None else asdict(verdict.tolerance),
+            "doubt": verdict.doubt,
             **({"old_rules": True} if old_rules else {}),
         }
     )

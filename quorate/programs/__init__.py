@@ -66,6 +66,8 @@ class Plan:
         workload: what the ranks train, a file of `quorate.runs.workloads`; "": as `federated`, `divided` and
             `by_columns` say, by default a replicated model.
         plain_step: how the self-check simulates a step; None if the step is not meant to equal a plain loop's.
+        secret_state: The names in the shared state that depend on secrets of the workers. No step may read them,
+            because proofs leave them out.
     """
 
     trainers: int
@@ -87,6 +89,7 @@ class Plan:
     evaluates_at_barriers: bool = False
     workload: str = ""
     plain_step: PlainStepSetup | None = None
+    secret_state: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}

@@ -115,6 +115,7 @@ def _plan(
         exact=True,
         needs_equal_machines=True,
         hides_updates=True,
+        secret_state=("digests",),
         summary=(
             (
                 "server",

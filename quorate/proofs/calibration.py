@@ -7,6 +7,7 @@ short: the tolerance has to be far below 1, at which any end state would be acce
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import hypot
 from typing import Literal
 
 from pydantic import Field
@@ -14,8 +15,9 @@ from pydantic import Field
 from quorate.core.errors import DataError
 from quorate.proofs.claim import Document, Job
 from quorate.proofs.determinism import torch_threads
-from quorate.proofs.procedure import Procedure, job_of
-from quorate.proofs.state import WEIGHTS, distance
+from quorate.proofs.procedure import Procedure, bind_replay, group_weights, job_of
+from quorate.proofs.rounding import divide, run_probes
+from quorate.proofs.state import REST, WEIGHTS, distance, norm
 from quorate.proofs.verification import Tolerance, relative_distances
 
 _MARGIN = 3.0  # times the largest measured distance
@@ -24,9 +26,11 @@ MIN_TOLERANCE = 0.05
 
 Most honest segments have a relative distance of a millionth, but one in twenty a thousand times as much: where a ReLU's
 input is 0 up to rounding, it is active on one machine and not on another. A few segments don't show that.
+So that a forger can't use this room, `verify` also measures the effect of rounding; see `quorate.proofs.rounding`.
 """
 MAX_TOLERANCE = 0.5
 """The tolerance from which on a proof is nearly worthless."""
+_MAX_BY_PROBES = 0.4  # probes exaggerate rounding errors, so that they alone never make a tolerance worthless
 
 
 class Calibration(Document):
@@ -77,6 +81,8 @@ def calibrate(
 ) -> Calibration:
     """Compute the first segments of a training with different numbers of threads, each from the same state.
 
+    Threads have no effect on small models. So the segments are also computed from weights with other last bits.
+
     Args:
         every: steps per segment.
         segments: number of segments.
@@ -87,24 +93,33 @@ def calibrate(
     segments = min(segments, job.checkpoints - 1)
     state = initial = procedure.begin(job.rand)
     max_weights, max_rest, length = 0.0, 0.0, 0.0
+    probed = dict.fromkeys((WEIGHTS, REST), 0.0)
     for number in range(segments):
         ends = []
         for count in thread_counts:
             with torch_threads(count):
                 ends.append(procedure.replay(state, job.step_of(number), job.step_of(number + 1), job.rand, every))
-        weights, rest = zip(*(relative_distances(state, ends[0], end) for end in ends[1:]), strict=True)
+        start, mine, *others = (group_weights(procedure, each) for each in (state, *ends))
+        weights, rest = zip(*(relative_distances(start, mine, end) for end in others), strict=True)
         max_weights, max_rest = max(max_weights, *weights), max(max_rest, *rest)
         on_segment(number, max(weights))
+        lengths = {WEIGHTS: distance(mine, start, WEIGHTS), REST: norm(mine, REST)}
+        replay, steps = bind_replay(procedure, job, number, state), job.step_of(number + 1) - job.step_of(number)
+        with torch_threads(thread_counts[0]):
+            effects = next(run_probes(start, mine, replay, steps, job.rand.fold("rounding", number)), {})
+        for group, whole in lengths.items():
+            effect = hypot(*(each for name, each in effects.items() if name.startswith(group)))
+            probed[group] = max(probed[group], min(_MARGIN * divide(effect, whole), _MAX_BY_PROBES))
         state = ends[0]
-        length = distance(state, initial, WEIGHTS)
+        length = distance(mine, group_weights(procedure, initial), WEIGHTS)
     other_seed = Job.model_validate(job.model_dump() | {"nonce": "00"}).rand
     with torch_threads(thread_counts[0]):
         end = procedure.replay(procedure.begin(other_seed), 0, job.step_of(segments), other_seed, every)
     return Calibration(
-        weights=max(MIN_TOLERANCE, _MARGIN * max_weights),
-        rest=max(MIN_TOLERANCE, _MARGIN * max_rest),
+        weights=max(MIN_TOLERANCE, _MARGIN * max_weights, probed[WEIGHTS]),
+        rest=max(MIN_TOLERANCE, _MARGIN * max_rest, probed[REST]),
         apart=max_weights,
-        reference=distance(state, end, WEIGHTS) / length if length else 0.0,
+        reference=distance(mine, group_weights(procedure, end), WEIGHTS) / length if length else 0.0,
         parts=segments,
         every=every,
         threads=list(thread_counts),

@@ -24,7 +24,8 @@ class Challenge(Document):
         format: its version.
         claim: the claim's `id`.
         parts: the segments, counted from 0, ascending: segment i lies between checkpoints i and i + 1.
-        ends: also request the checkpoints at the segments' ends; a comparison of bits needs only their digests.
+        ends: also request the first checkpoint, and those at the segments' ends; a comparison of bits needs only
+            their digests.
         seal: the public key to which the response must be encrypted; None: no encryption.
     """
 
@@ -37,7 +38,7 @@ class Challenge(Document):
     @property
     def checkpoints(self) -> list[int]:
         """The requested checkpoints."""
-        return sorted({*self.parts, *(segment + 1 for segment in self.parts if self.ends)})
+        return sorted({*self.parts, *([0, *(segment + 1 for segment in self.parts)] if self.ends else [])})
 
 
 def required_segments(detect: float, forged: float) -> int:

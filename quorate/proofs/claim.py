@@ -28,6 +28,7 @@ MAX_CHECKPOINTS = 1 << 24
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 Nonce = Annotated[str, Field(pattern="^([0-9a-f]{2}){0,64}$")]
+Version = Annotated[str, Field(pattern="^[0-9a-z.+]{0,40}$", exclude_if=lambda value: not value)]
 
 
 DocumentType = TypeVar("DocumentType", bound="Document")
@@ -112,6 +113,7 @@ class Claim(Document):
         root: of the Merkle tree over the checkpoints.
         worker: the worker's public key.
         signature: of all other fields.
+        quorate: The version that has recorded the training; "" in proofs of versions up to 0.3.
     """
 
     format: Literal[1] = 1
@@ -120,6 +122,7 @@ class Claim(Document):
     root: Digest
     worker: Digest
     signature: Signature
+    quorate: Version = ""
 
     def unsigned(self) -> bytes:
         """Return the content that is signed."""

@@ -4,6 +4,11 @@ The referee requests the digest of both states in the middle of the training, an
 start to differ, until one step is left: the states agree before it, and differ after it. The referee recomputes this
 step. T steps take log2(T) comparisons, and a worker that sends digests of states that it has not computed is detected.
 
+A proof on disk commits to checkpoints only, so that `settle` recomputes the first segment whose ends differ.
+
+A dispute refutes at least one worker. It proves nothing about the steps that it has not recomputed, in which both
+workers may have cheated.
+
 Source of the idea: refereed delegation of computation, for trainings as in Verde, arXiv 2502.19405.
 """
 
@@ -17,9 +22,11 @@ from typing import Protocol
 from quorate.core.errors import DataError
 from quorate.proofs.claim import Job
 from quorate.proofs.determinism import current_determinism, torch_threads
+from quorate.proofs.keys import is_signed
 from quorate.proofs.procedure import Procedure, require_same_training
 from quorate.proofs.response import Proof, require_fitting
 from quorate.proofs.state import State, digest_of_state
+from quorate.proofs.verification import verify
 
 
 class Party(Protocol):
@@ -41,9 +48,9 @@ class Prover:
     """
 
     def __init__(self, folder: Path, procedure: Procedure) -> None:
-        self._proof, self._procedure = Proof(folder, procedure), procedure
+        self.folder, self.proof, self._procedure = folder, Proof(folder, procedure), procedure
         self._cached: tuple[int, State] | None = None
-        self.claim = self._proof.claim
+        self.claim = self.proof.claim
 
     def digest(self, step: int) -> bytes:
         return digest_of_state(self.state(step))
@@ -55,7 +62,7 @@ class Prover:
         if self._cached is not None and first < self._cached[0] <= step:
             first, state = self._cached
         else:
-            state = self._proof.state(number)
+            state = self.proof.state(number)
         if first < step:
             with torch_threads(self.claim.platform.threads):
                 state = self._procedure.replay(state, first, step, job.rand, job.every)
@@ -68,35 +75,70 @@ class Outcome:
     """The outcome of a dispute.
 
     Args:
-        step: the first step after which the states differ, from 1; 0: the initial weights differ; None: no difference.
-        correct: whether each of the two results equals the referee's.
-        comparisons: number of digests that each worker sent for the bisection.
+        step: a step after which the states differ, from 1; 0: the initial weights differ; None: the results are equal.
+        correct: whether each worker has computed the steps in `recomputed` as the referee has. True says nothing about
+            other steps, and nothing at all if the results are equal.
+        comparisons: number of digests that were compared.
+        recomputed: The steps that the referee has recomputed, from 1, beginning with a state on which both agree.
     """
 
     step: int | None
     correct: tuple[bool, bool]
     comparisons: int
+    recomputed: range = range(0)
 
 
 def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
-    """Resolve a dispute between two proofs that are on this machine; see `dispute`.
+    """Resolve a dispute between two proofs that are on this machine, by recomputing the first segment that differs.
 
     Raises:
-        DataError: if they are not of this training, or not from the determinism class of this machine.
+        DataError: if they are not of this training, are damaged, or this machine or version can't reproduce them.
     """
     job = one.claim.job
     if job != other.claim.job:
         raise DataError("the two proofs are not of the same training with the same nonce", "quorate proof show")
     require_same_training(procedure, job)
-    with torch_threads(one.claim.platform.threads):
-        for prover in (one, other):
-            differences = prover.claim.determinism.differences(current_determinism(procedure.device))
-            if differences:
-                raise DataError(
-                    f"one of the trainings ran in another determinism class: {', '.join(differences)}",
-                    "run both trainings and this command on machines of one kind, with the same number of threads",
-                )
-        return dispute(one, other, procedure, job)
+    for prover in (one, other):
+        _require_comparable(prover, procedure)
+    equal = [a == b for a, b in zip(one.proof.leaves, other.proof.leaves, strict=True)]
+    if equal[-1]:
+        return Outcome(None, (True, True), 0)
+    number = equal.index(False)
+    segments = [number - 1] if number else []
+    correct = _is_correct(one, segments, procedure), _is_correct(other, segments, procedure)
+    step = job.step_of(number)
+    return Outcome(step, correct, number + 1, range(job.step_of(number - 1) + 1, step + 1) if number else range(0))
+
+
+def _require_comparable(prover: Prover, procedure: Procedure) -> None:
+    """Refuse a proof that its worker has not signed in this form, or that is from another determinism class."""
+    claim = prover.claim
+    is_valid = is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature))
+    if not is_valid or prover.proof.root.hex() != claim.root:
+        raise DataError(f"`{prover.folder}` is not the proof that its worker has signed", "quorate proof verify")
+    with torch_threads(claim.platform.threads):
+        differences = claim.determinism.differences(current_determinism(procedure.device))
+    if differences:
+        raise DataError(
+            f"one of the trainings ran in another determinism class: {', '.join(differences)}",
+            "run both trainings and this command on machines of one kind, with the same number of threads",
+        )
+
+
+def _is_correct(prover: Prover, segments: list[int], procedure: Procedure) -> bool:
+    """Return whether the initial weights of a proof are those of the seed, and these segments have the referee's bits.
+
+    Raises:
+        DataError: if they differ, but the worker may be honest.
+    """
+    verdict = verify(prover.claim, prover.proof, segments, procedure, nonce=prover.claim.job.nonce)
+    if verdict.doubt is not None:
+        raise DataError(
+            f"`{prover.folder}` differs from this machine's result, but its worker may be honest: {verdict.doubt}",
+            "check each proof with `quorate proof verify --all`",
+        )
+    # A segment in which nothing changes is an error of the verdict, but not of the segment.
+    return all(each.error is None for each in verdict.segments) if verdict.segments else verdict.accepted
 
 
 def dispute(
@@ -106,7 +148,7 @@ def dispute(
     job: Job,
     on_comparison: Callable[[int, bool], None] = lambda step, equal: None,
 ) -> Outcome:
-    """Find the first step after which two workers differ, and which of them is correct.
+    """Find a step before which two workers agree and after which they differ, and who has computed it correctly.
 
     Args:
         procedure: the training, of which at most one step is recomputed.
@@ -131,7 +173,8 @@ def dispute(
             differ_at = middle
     before = _agreed_state(one, other, equal_at, agreed, initial)
     after = digest_of_state(procedure.replay(before, equal_at, differ_at, job.rand, job.every))
-    return Outcome(differ_at, (one.digest(differ_at) == after, other.digest(differ_at) == after), comparisons)
+    correct = one.digest(differ_at) == after, other.digest(differ_at) == after
+    return Outcome(differ_at, correct, comparisons, range(differ_at, differ_at + 1))
 
 
 def _agreed_state(one: Party, other: Party, step: int, digest: bytes, initial: State) -> State:

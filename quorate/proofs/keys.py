@@ -29,9 +29,9 @@ def create(path: Path) -> Signer:
     return Signer(key)
 
 
-def load(path: Path) -> Signer:
+def load(path: Path | str) -> Signer:
     """Read a worker's private key; see `read_key`."""
-    return Signer(read_key(path))
+    return Signer(read_key(Path(path)))
 
 
 def read_key(path: Path) -> bytes:

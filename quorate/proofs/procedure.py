@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -13,7 +13,7 @@ from quorate.core.digests import digest_of
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.proofs import merkle
-from quorate.proofs.claim import Job, differing_settings
+from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.state import State
 from quorate.tasks import Data
 
@@ -60,6 +60,57 @@ class HasUntrained(Protocol):
 
     def untrained(self, rand: Rand) -> Set[str]:
         """Return the names in `model_at` that a delivered model may lack."""
+
+
+@runtime_checkable
+class HasOtherWeights(Protocol):
+    """A procedure whose states have weights under names that don't begin with "weights/"."""
+
+    def rename_weights(self, state: State) -> State:
+        """Return the same tensors in the same order, with all weights under "weights/"."""
+
+
+@runtime_checkable
+class DependsOnVersion(Protocol):
+    """A procedure whose steps are Quorate's own code, so that a corrected version may give other results."""
+
+    def explain_version(self, claim: Claim) -> str | None:
+        """Return why an honest proof of the claim's version may differ from this version's results; None if not."""
+
+
+@runtime_checkable
+class MayCompareBits(Protocol):
+    """A procedure whose workers may recompute one another's results."""
+
+    @property
+    def compares_bits(self) -> bool:
+        """Whether they do, so that a checkpoint from a machine that rounds otherwise can stop the training."""
+
+
+def group_weights(procedure: Procedure, state: State) -> State:
+    """Return a state for measuring distances, with all weights under "weights/"."""
+    return procedure.rename_weights(state) if isinstance(procedure, HasOtherWeights) else state
+
+
+def bind_replay(procedure: Procedure, job: Job, number: int, names: Iterable[str]) -> Callable[[State], State]:
+    """Return a function that computes a segment, from and to states as `group_weights` returns them.
+
+    Args:
+        number: The number of the segment.
+        names: The procedure's own names of the tensors at the start of the segment, in their order.
+    """
+    own, first, last = list(names), job.step_of(number), job.step_of(number + 1)
+
+    def replay(state: State) -> State:
+        start = dict(zip(own, state.values(), strict=True))
+        return group_weights(procedure, procedure.replay(start, first, last, job.rand, job.every))
+
+    return replay
+
+
+def explain_version(procedure: Procedure, claim: Claim) -> str | None:
+    """Return why an honest proof of the claim's version may differ from this version's results; None if it can't."""
+    return procedure.explain_version(claim) if isinstance(procedure, DependsOnVersion) else None
 
 
 def job_of(procedure: Procedure, nonce: str, every: int) -> Job:

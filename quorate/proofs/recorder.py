@@ -16,8 +16,9 @@ from torch import Tensor
 from quorate.core.digests import DIGEST_BYTES
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, typed
+from quorate.core.version import VERSION
 from quorate.proofs import claim
-from quorate.proofs.claim import Claim, Document, Job, Platform, read_document, write_document
+from quorate.proofs.claim import Claim, Document, Job, Platform, Version, read_document, write_document
 from quorate.proofs.determinism import Determinism
 from quorate.proofs.merkle import Merkle
 from quorate.proofs.state import State, digest_of_state, leaf_of
@@ -36,10 +37,12 @@ class UnfinishedProof(Document):
     Args:
         job: the training.
         platform: the determinism class in which it runs.
+        quorate: The version that has begun the recording; "" for versions up to 0.3.
     """
 
     job: Job
     platform: Platform
+    quorate: Version = ""
 
 
 class Recording:
@@ -59,10 +62,12 @@ class Recording:
         self, folder: Path, job: Job, platform: Determinism, disk_limit: int | None = None, compress: bool = False
     ) -> None:
         self.folder, self.job = folder, job
-        unfinished = UnfinishedProof(job=job, platform=Platform(**vars(platform)))
+        begun = read_document(folder / UNFINISHED, UnfinishedProof) if (folder / UNFINISHED).exists() else None
+        version = VERSION if begun is None else begun.quorate
+        unfinished = UnfinishedProof(job=job, platform=Platform(**vars(platform)), quorate=version)
         if (folder / claim.FILE).exists():
             raise DataError(f"`{folder}` has a finished proof", "name another folder")
-        if (folder / UNFINISHED).exists() and read_document(folder / UNFINISHED, UnfinishedProof) != unfinished:
+        if begun is not None and begun != unfinished:
             raise DataError(
                 f"`{folder}` has an unfinished proof of another training, or one from another machine",
                 "name another folder, or remove this one",
@@ -138,16 +143,16 @@ def sign_proof(folder: Path, signer: Signer) -> Claim:
         raise DataError(f"the proof in `{folder}` is finished and signed", f"quorate proof show {typed(folder)}")
     unfinished = read_document(folder / UNFINISHED, UnfinishedProof)
     leaves = read_leaves(folder / LEAVES, unfinished.job.checkpoints)
-    signed = signed_claim(unfinished.job, unfinished.platform, leaves, signer)
+    signed = signed_claim(unfinished.job, unfinished.platform, leaves, signer, unfinished.quorate)
     write_document(folder / claim.FILE, signed)
     (folder / UNFINISHED).unlink()
     return signed
 
 
-def signed_claim(job: Job, platform: Platform, leaves: list[bytes], signer: Signer) -> Claim:
-    """Return the signed claim for a training with these leaves."""
+def signed_claim(job: Job, platform: Platform, leaves: list[bytes], signer: Signer, version: str = VERSION) -> Claim:
+    """Return the signed claim for a training with these leaves, which this version of Quorate has recorded."""
     root, worker = Merkle(leaves).root.hex(), signer.public.hex()
-    unsigned = Claim(job=job, platform=platform, root=root, worker=worker, signature="0" * 128)
+    unsigned = Claim(job=job, platform=platform, root=root, worker=worker, signature="0" * 128, quorate=version)
     return unsigned.model_copy(update={"signature": signer.sign(unsigned.unsigned()).hex()})
 
 

@@ -25,6 +25,10 @@ from quorate.proofs.store import CheckpointStore, parse_tensors, read_tensors
 FILE = "answer.json"
 
 
+class NotRequested(DataError):
+    """A checkpoint is missing in a response because the challenge has not requested it."""
+
+
 class CheckpointSource(Protocol):
     """The checkpoints to which a verifier has access."""
 
@@ -54,10 +58,16 @@ class Proof:
     def __init__(self, folder: Path, procedure: Procedure, claim: Claim | None = None) -> None:
         self.claim = claim or read_document(folder / claims.FILE, Claim)
         self.procedure, self._store = procedure, CheckpointStore(folder / CHECKPOINTS)
-        self._tree = Merkle(read_leaves(folder / LEAVES, self.claim.job.checkpoints))
+        self.leaves = read_leaves(folder / LEAVES, self.claim.job.checkpoints)
+        self._tree = Merkle(self.leaves)
+        self.root = self._tree.root
 
     def opening(self, number: int) -> list[bytes]:
         return self._tree.opening(number)
+
+    def is_stored(self, number: int) -> bool:
+        """Return whether a checkpoint is on disk; others are recomputed."""
+        return number in self._store.numbers
 
     def state(self, number: int, initial: State | None = None) -> State:
         """Return the state at a checkpoint; a deleted one is recomputed."""
@@ -144,9 +154,20 @@ class ReceivedResponse:
     def state(self, number: int, initial: State) -> State:
         sealed = self._challenge.seal is not None
         path = self._folder / _name(number, sealed)
+        if (
+            not path.exists()
+            and not self._challenge.ends
+            and number not in self._challenge.parts
+            and self._is_end(number)
+        ):
+            raise NotRequested(f"checkpoint {number} was not requested")
         state = self._decrypted(path, number, initial) if sealed else read_tensors(path, initial)
         require_fitting(state, initial, f"`{path}`")
         return state
+
+    def _is_end(self, number: int) -> bool:
+        """Return whether a challenge with `ends` would request a checkpoint."""
+        return number == 0 or number - 1 in self._challenge.parts
 
     def _decrypted(self, path: Path, number: int, initial: State) -> dict[str, Tensor]:
         assert self._unsealer is not None

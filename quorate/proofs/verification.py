@@ -1,7 +1,8 @@
 """Verification of a proof: the signature, the settings, the data, the initial weights, and recomputed segments.
 
 In the worker's determinism class, the bits must be equal. In another class, rounding errors differ, and the end of a
-segment must be within a calibrated tolerance of the verifier's own.
+segment must be within a calibrated tolerance of the verifier's own. In nearly all segments, it must also be as close as
+rounding explains; see `quorate.proofs.rounding`.
 
 Source of the idea: Jia, Yaghini, Choquette-Choo, Dullerud, Thudi, Chandrasekaran and Papernot, "Proof-of-learning:
 definitions and practice", IEEE S&P 2021. Commitments and challenges differ from theirs.
@@ -10,20 +11,31 @@ definitions and practice", IEEE S&P 2021. Commitments and challenges differ from
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
 from quorate.core.digests import digest_of
-from quorate.core.errors import DataError, QuorateError
+from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.determinism import current_determinism, torch_threads
 from quorate.proofs.keys import is_signed
 from quorate.proofs.merkle import root_by
-from quorate.proofs.procedure import HasUntrained, Procedure, job_of
-from quorate.proofs.response import CheckpointSource
+from quorate.proofs.procedure import (
+    HasUntrained,
+    MayCompareBits,
+    Procedure,
+    bind_replay,
+    explain_version,
+    group_weights,
+    job_of,
+)
+from quorate.proofs.response import CheckpointSource, NotRequested, Proof
+from quorate.proofs.rounding import divide, is_rounded_copy, measure_excess
 from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state, distance, dtypes_and_shapes, leaf_of, norm
 from quorate.proofs.store import read_tensors
+
+_ONE_OUTLIER_IN = 50  # segments may be farther than rounding explains, since probes can miss a rare event
 
 
 @dataclass(frozen=True)
@@ -48,12 +60,20 @@ class SegmentResult:
         error: why the segment is invalid; None if it is valid.
         distance: of the weights from the verifier's, relative to their movement in the segment; 0 for equal bits.
         unchanged: whether nothing but counters has changed in the segment.
+        rest_distance: The distance of optimizer state and everything else, relative to its norm.
+        exact: Whether the end has the verifier's bits, if the segment is valid.
+        excess: The distance as a multiple of the largest one that rounding explains; 0 if it was not measured.
+        doubt: Why an honest worker could have this error, too; None if the error is the worker's.
     """
 
     number: int
     error: str | None
     distance: float = 0.0
     unchanged: bool = False
+    rest_distance: float = 0.0
+    exact: bool = True
+    excess: float = 0.0
+    doubt: str | None = None
 
 
 @dataclass(frozen=True)
@@ -61,21 +81,31 @@ class Verdict:
     """The result of verifying a proof.
 
     Args:
-        errors: why the claim itself is invalid.
+        errors: why the claim itself, or the training as a whole, is invalid.
         segments: the recomputed segments.
         cost: recomputed steps, as a share of the training.
-        exact: whether bits were compared.
+        exact: whether equal bits were required; false if a tolerance was applied.
+        tolerance: The tolerance that was applied; None if equal bits were required.
+        doubt: Why an honest worker could have all the errors that were found. The proof is then not accepted, but is
+            no evidence against the worker. None if it is accepted, or an error is the worker's.
     """
 
     errors: tuple[str, ...]
     segments: tuple[SegmentResult, ...] = ()
     cost: float = 0.0
     exact: bool = True
+    tolerance: Tolerance | None = None
+    doubt: str | None = None
 
     @property
     def accepted(self) -> bool:
         """Whether there is no error."""
         return not self.errors and all(segment.error is None for segment in self.segments)
+
+    @property
+    def outliers(self) -> tuple[SegmentResult, ...]:
+        """The segments that are within the tolerance, but farther from the verifier's than rounding explains."""
+        return _outliers(self.segments)
 
 
 def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes | None) -> list[str]:
@@ -134,7 +164,7 @@ def verify(
     """
     errors = claim_errors(claim, procedure, nonce, worker)
     if errors:
-        return Verdict(tuple(errors))
+        return Verdict(tuple(errors), doubt=_explain_other_job(claim, procedure, nonce, errors))
     with torch_threads(threads or claim.platform.threads):
         here = current_determinism(procedure.device)
         differences, alike = claim.determinism.differences(here), claim.determinism.rounds_alike(here)
@@ -143,17 +173,72 @@ def verify(
                 f"the training ran in another determinism class: {', '.join(differences)}",
                 "measure the effect with `quorate proof calibrate`, and pass its result as --tolerance",
             )
-        verifier = _Verifier(claim, checkpoints, procedure, tolerance if differences or not alike else None, alike)
-        error = verifier.check_start() or verifier.check_end(model)
-        if error is not None:
-            return Verdict((error,), exact=not differences)
+        tolerance = tolerance if differences or not alike else None
+        doubt = explain_version(procedure, claim)
+        if doubt is None and (claim.platform.device == "cpu") != (here.device == "cpu"):
+            doubt = "the CPU and GPUs draw other random numbers from one seed: verify on the worker's kind of device"
+        if doubt is None and tolerance is None and not alike:
+            doubt = (
+                "this machine rounds otherwise than the worker's: measure the effect with `quorate proof calibrate`,"
+                " and pass its result as --tolerance"
+            )
+        verifier = _Verifier(claim, checkpoints, procedure, tolerance, doubt)
+        verdict = Verdict((), exact=tolerance is None, tolerance=tolerance)
+        if (failure := verifier.check_start() or verifier.check_end(model)) is not None:
+            return replace(verdict, errors=(failure[0],), doubt=failure[1])
         results = []
         for number in segments:
             results.append(verifier.recompute(number))
             on_segment(results[-1])
     job = claim.job
     steps = sum(job.step_of(number + 1) - job.step_of(number) for number in segments)
-    return Verdict(_standstill(results, job), tuple(results), steps / job.steps, not differences)
+    standstill, beyond_rounding = _standstill(results, job), _check_outliers(results, job)
+    doubts = [each.doubt for each in results if each.error is not None] + [doubt] * len(beyond_rounding)
+    doubts += ["a training that has converged changes nothing, either; verify it with `--all`"] * len(standstill)
+    return replace(
+        verdict,
+        errors=standstill + beyond_rounding,
+        segments=tuple(results),
+        cost=steps / job.steps,
+        doubt=doubts[0] if doubts and all(doubts) else None,
+    )
+
+
+def _explain_other_job(claim: Claim, procedure: Procedure, nonce: str, errors: Sequence[str]) -> str | None:
+    """Return why an honest worker could have other data than the verifier, if that is the only error of its claim."""
+    job = claim.job
+    expected = job_of(procedure, nonce, job.every)
+    if len(errors) > 1 or (job.data, job.samples) == (expected.data, expected.samples):
+        return None
+    here = current_determinism(procedure.device)
+    if job.samples == expected.samples and not claim.determinism.rounds_alike(here):
+        return (
+            "this machine rounds otherwise than the worker's, so that samples which are drawn or normalised when they"
+            " are loaded may have other bits: load them from one file on both machines"
+        )
+    return explain_version(procedure, claim)
+
+
+def _outliers(results: Sequence[SegmentResult]) -> tuple[SegmentResult, ...]:
+    return tuple(each for each in results if each.error is None and each.excess > 1)
+
+
+def count_allowed_outliers(count: int) -> int:
+    """Return how many of `count` recomputed segments may be farther from the verifier's than rounding explains."""
+    return 0 if count < 4 else 1 + count // _ONE_OUTLIER_IN
+
+
+def _check_outliers(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
+    """Return an error if too many segments are within the tolerance, but farther than rounding explains."""
+    outliers = _outliers(results)
+    if len(outliers) <= count_allowed_outliers(len(results)):
+        return ()
+    worst = max(outliers, key=lambda each: each.excess)
+    return (
+        f"{len(outliers)} of {len(results)} segments are within the tolerance, but farther from the recomputed ones"
+        f" than rounding explains: steps {job.step_of(worst.number) + 1} to {job.step_of(worst.number + 1)} are"
+        f" {worst.excess:.3g} times as far",
+    )
 
 
 def _standstill(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
@@ -172,8 +257,16 @@ def _standstill(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
     )
 
 
+_Failure = tuple[str, str | None]
+"""An error, and why an honest worker could have it, too."""
+
+
 class _Verifier:
-    """Checks single segments of a training against the worker's commitment."""
+    """Checks single segments of a training against the worker's commitment.
+
+    Args:
+        doubt: Why the verifier's results could differ from an honest worker's; None if they can't.
+    """
 
     def __init__(
         self,
@@ -181,11 +274,10 @@ class _Verifier:
         checkpoints: CheckpointSource,
         procedure: Procedure,
         tolerance: Tolerance | None,
-        alike: bool = True,
+        doubt: str | None,
     ) -> None:
-        self._alike = alike
         self._claim, self._checkpoints, self._procedure, self._tolerance = claim, checkpoints, procedure, tolerance
-        self._job, self._rand = claim.job, claim.job.rand
+        self._job, self._rand, self._doubt = claim.job, claim.job.rand, doubt
         self._initial = procedure.begin(self._rand)
 
     def _is_committed(self, number: int, state: State) -> bool:
@@ -196,35 +288,69 @@ class _Verifier:
         root = root_by(leaf, number, job.checkpoints, self._checkpoints.opening(number))
         return root is not None and root.hex() == self._claim.root
 
-    def check_start(self) -> str | None:
-        """Return the error of the initial weights; random draws are equal in all determinism classes."""
+    def check_start(self) -> _Failure | None:
+        """Return the error of the initial weights, whose last bits differ between determinism classes."""
         try:
-            if not self._is_committed(0, self._initial):
-                return "its initial weights, or the first samples, are not those of the seed"
+            if self._is_committed(0, self._initial):
+                return None
+            if self._tolerance is not None:
+                state = self._checkpoints.state(0, self._initial)
+                if self._is_committed(0, state) and is_rounded_copy(self._initial, state):
+                    return None
         except QuorateError as error:
-            return f"its initial weights can't be checked: {error.problem}"
-        return None
+            return f"its initial weights can't be checked: {error.problem}", self._explain_error(error)
+        return "its initial weights, or the first samples, are not those of the seed", self._doubt
 
-    def check_end(self, model: Path | None) -> str | None:
+    def _explain_error(self, error: Exception) -> str | None:
+        """Return why an honest worker's checkpoint could be missing, or stop the training."""
+        if isinstance(error, NotRequested):
+            return "a tolerance needs more checkpoints than were requested: `quorate proof challenge --ends`"
+        if not isinstance(error, RunError):
+            return None
+        procedure = self._procedure
+        if self._tolerance is not None and isinstance(procedure, MayCompareBits) and procedure.compares_bits:
+            return "the workers of this program compare bits: verify on a machine like the worker's"
+        return self._doubt
+
+    def _reject_uncommitted(self, number: int, checkpoint: int) -> SegmentResult:
+        """Return the result of a segment with a checkpoint that is not the committed one."""
+        step, doubt = self._job.step_of(checkpoint), None
+        if isinstance(self._checkpoints, Proof) and not self._checkpoints.is_stored(checkpoint):
+            doubt = self._doubt
+            if doubt is None and self._tolerance is not None:
+                doubt = (
+                    "the proof lacks checkpoints that only the worker's machine can recompute: request them with"
+                    " `quorate proof challenge --ends`"
+                )
+        error = f"the checkpoint of step {step} is not the one that was committed to"
+        return SegmentResult(number, error, inf, doubt=doubt)
+
+    def check_end(self, model: Path | None) -> _Failure | None:
         """Return the error of the last checkpoint, or of the delivered model if it differs from it."""
         last = self._job.checkpoints - 1
         try:
             state = self._checkpoints.state(last, self._initial)
             if not self._is_committed(last, state):
-                return "its last checkpoint is not the one that was committed to"
+                return "its last checkpoint is not the one that was committed to", None
             if model is not None:
                 proven = dict(self._procedure.model_at(state, self._rand))
                 delivered = read_tensors(model, {**self._initial, **{f"model/{name}": proven[name] for name in proven}})
                 if isinstance(self._procedure, HasUntrained):
                     for name in self._procedure.untrained(self._rand) - delivered.keys():
                         del proven[name]
-                if digest_of_state(delivered) != digest_of_state(proven):
-                    return f"the model in `{model}` is not the proven one"
+                if not self._is_proven_model(delivered, proven):
+                    return f"the model in `{model}` is not the proven one", None
         except QuorateError as error:
-            return f"its last checkpoint can't be checked: {error.problem}"
+            return f"its last checkpoint can't be checked: {error.problem}", None
         except Exception as error:  # as in `recompute`
-            return f"its last checkpoint has no model of this training: {error!s:.200}"
+            return f"its last checkpoint has no model of this training: {error!s:.200}", None
         return None
+
+    def _is_proven_model(self, delivered: State, proven: State) -> bool:
+        """Return whether two models are equal; a mean of replicas or a frozen layer is computed on this machine."""
+        if digest_of_state(delivered) == digest_of_state(proven):
+            return True
+        return self._tolerance is not None and is_rounded_copy(proven, delivered, 1e-6)
 
     def recompute(self, number: int) -> SegmentResult:
         """Recompute a segment, and compare its end."""
@@ -233,48 +359,45 @@ class _Verifier:
         try:
             before = checkpoints.state(number, self._initial)
             if not self._is_committed(number, before):
-                return SegmentResult(
-                    number, f"the checkpoint of step {first} is not the one that was committed to", inf
-                )
+                return self._reject_uncommitted(number, number)
             mine = self._procedure.replay(before, first, last, self._rand, job.every)
-            if self._tolerance is None:
-                if not self._is_committed(number + 1, mine):
-                    machine = (
-                        ""
-                        if self._alike
-                        else (
-                            "; that may be this machine, which rounds otherwise than the worker's: measure the effect"
-                            " with `quorate proof calibrate`, and pass its result as --tolerance"
-                        )
-                    )
-                    return SegmentResult(number, f"steps {first + 1} to {last} give other bits{machine}", inf)
+            if self._is_committed(number + 1, mine):
                 return SegmentResult(number, None, unchanged=_unchanged(before, mine))
+            if self._tolerance is None:
+                return SegmentResult(number, f"steps {first + 1} to {last} give other bits", inf, doubt=self._doubt)
             after = checkpoints.state(number + 1, self._initial)
             if not self._is_committed(number + 1, after):
-                return SegmentResult(number, f"the checkpoint of step {last} is not the one that was committed to", inf)
-            return _compare(number, before, mine, after, self._tolerance)
+                return self._reject_uncommitted(number, number + 1)
+            return self._compare(number, before, mine, after, self._tolerance)
         except QuorateError as error:
-            return SegmentResult(number, error.problem, inf)
+            return SegmentResult(number, error.problem, inf, doubt=self._explain_error(error))
         except Exception as error:  # a forged state can cause any exception in a model or an optimizer
             return SegmentResult(
                 number, f"the training can't continue from the checkpoint of step {first}: {error!s:.200}", inf
             )
 
-
-def _compare(number: int, before: State, mine: State, after: State, tolerance: Tolerance) -> SegmentResult:
-    """Compare the end of a segment with the verifier's own, within a tolerance."""
-    if dtypes_and_shapes(after) != dtypes_and_shapes(mine):
-        return SegmentResult(number, "the state at its end has other tensors", inf)
-    weights, rest = relative_distances(before, mine, after)
-    if not weights <= tolerance.weights:
-        return SegmentResult(
-            number, f"its weights have the relative distance {weights:.3g}, above {tolerance.weights:.3g}", weights
+    def _compare(self, number: int, before: State, mine: State, after: State, tolerance: Tolerance) -> SegmentResult:
+        """Compare the end of a segment with the verifier's own: by the tolerance, and by the effect of rounding."""
+        if dtypes_and_shapes(after) != dtypes_and_shapes(mine):
+            return SegmentResult(number, "the state at its end has other tensors", inf, doubt=self._doubt)
+        job, procedure = self._job, self._procedure
+        first, last = job.step_of(number), job.step_of(number + 1)
+        start, *ends = (group_weights(procedure, each) for each in (before, mine, after))
+        replay = bind_replay(procedure, job, number, before)
+        weights, rest = relative_distances(start, *ends)
+        excess = measure_excess(start, ends[0], ends[1], replay, last - first, self._rand.fold("rounding", number))
+        result = SegmentResult(number, None, weights, _unchanged(before, mine), rest, False, excess)
+        if not weights <= tolerance.weights:
+            error = f"its weights have the relative distance {weights:.3g}, above {tolerance.weights:.3g}"
+        elif not rest <= tolerance.rest:
+            error = f"its optimizer state has the relative distance {rest:.3g}, above {tolerance.rest:.3g}"
+        else:
+            return result
+        chaotic = (
+            "rounding alone can move this training farther than the tolerance: verify on a machine like the worker's,"
+            " or agree on more frequent checkpoints"
         )
-    if not rest <= tolerance.rest:
-        return SegmentResult(
-            number, f"its optimizer state has the relative distance {rest:.3g}, above {tolerance.rest:.3g}", weights
-        )
-    return SegmentResult(number, None, weights, _unchanged(before, mine))
+        return replace(result, error=error, unchanged=False, doubt=chaotic if excess <= 1 else self._doubt)
 
 
 def _unchanged(before: State, after: State) -> bool:
@@ -297,9 +420,5 @@ def relative_distances(before: State, mine: State, after: State) -> tuple[float,
     rest = {name: each for name, each in mine.items() if name.startswith(REST)}
     # Counters separately, because large counters of steps would hide the distances of all others.
     counters = [{name: rest.pop(name)} for name in list(rest) if not rest[name].dim()]
-    ratios = [_ratio(distance(each, after, REST), norm(each, REST)) for each in (rest, *counters)]
-    return _ratio(distance(mine, after, WEIGHTS), distance(mine, before, WEIGHTS)), max(ratios)
-
-
-def _ratio(distance: float, length: float) -> float:
-    return distance / length if length else (inf if distance else 0.0)
+    ratios = [divide(distance(each, after, REST), norm(each, REST)) for each in (rest, *counters)]
+    return divide(distance(mine, after, WEIGHTS), distance(mine, before, WEIGHTS)), max(ratios)

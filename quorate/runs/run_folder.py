@@ -54,7 +54,7 @@ from quorate.tasks.data import Data, digest_of, digest_stride
 
 HOSTS_NOTE = "hosts.json"
 PROOF = "proof"
-"""Where `run.json` holds the settings of a proof."""
+"""Where `run.json` holds the settings of a proof; their `omitted` names the shared state that the proof leaves out."""
 SAMPLES = "samples_digest"
 TEST_TARGETS = "test_targets_digest"
 ENDED_EARLY = "ended_early"

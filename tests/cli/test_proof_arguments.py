@@ -8,7 +8,7 @@ import pytest
 from quorate.cli.proof_arguments import procedure_of, public_key, segment_line, verdict_json, verdict_lines
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.proofs.loop import Loop
-from quorate.proofs.verification import SegmentResult, Verdict
+from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from tests.commands import RECIPES
 from tests.proofs.test_claim import CLAIM
@@ -62,6 +62,18 @@ def test_an_accepted_proof_is_printed_with_the_probability_of_detection():
     )
     assert lines[1].endswith(", 33% if a single segment was")
     assert len(lines) == 2
+
+
+def test_a_proof_that_is_accepted_within_a_tolerance_is_printed_with_its_distances():
+    segments = [SegmentResult(number, None, each, exact=False) for number, each in enumerate((1e-6, 3e-4, 2e-6))]
+    verdict = Verdict((), tuple(segments), 1.0, False, Tolerance(0.05, 0.1))
+    lines = list(verdict_lines(CLAIM, verdict))
+    assert lines[0].endswith("compared within the tolerance")
+    assert lines[1] == "relative distance of weights: median 2e-06, largest 0.0003, tolerance 0.05"
+    value = json.loads(verdict_json(verdict))
+    assert (value["exact"], value["tolerance"]["weights"], value["parts"][1]["apart"]) == (False, 0.05, 3e-4)
+    only_state = SegmentResult(0, None, rest_distance=0.01, exact=False)
+    assert segment_line(CLAIM.job, only_state) == "steps 1 to 4: relative distance 0, of optimizer state 0.01"
 
 
 def test_a_rejected_proof_is_printed_with_the_errors():

@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from quorate.cli.proof_arguments import describe_outcome
 from quorate.core.errors import DataError
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.dispute import Prover, dispute, settle
@@ -97,6 +99,30 @@ def test_a_party_must_provide_the_state_of_its_digest():
     others = [Party(states_of(forged_from(22)), made_up), Party(states_of(), made_up)]
     with pytest.raises(DataError, match="neither worker provides the state after step 21"):
         dispute(*others, loop(), job_of(loop(), NONCE, EVERY))
+
+
+def test_of_two_forgers_the_later_one_is_called_correct_in_the_recomputed_steps_only(tmp_path):
+    for name, first in (("early", 6), ("late", 15)):
+        train(tmp_path / name, body=forged_from(first))
+    outcome = settle(*(Prover(tmp_path / name, loop()) for name in ("early", "late")), loop())
+    assert (outcome.correct, outcome.recomputed) == ((False, True), range(5, 9))
+    lines = list(describe_outcome(outcome, (Path("early"), Path("late")), 22))
+    assert lines[1:3] == ["early: INCORRECT", "late: correct in steps 5 to 8; only this was checked"]
+    assert lines[3].startswith("other steps may be forged")
+    outcome = settle(*(Prover(tmp_path / "late", loop()) for _ in range(2)), loop())
+    assert "no step was recomputed" in next(describe_outcome(outcome, (Path("late"),) * 2, 22))
+
+
+def test_a_dispute_blames_nobody_for_altered_leaves_or_for_other_rounding(tmp_path, monkeypatch):
+    train(tmp_path / "one")
+    train(tmp_path / "two", body=forged_from(5))
+    mine = replace(current_determinism(), arithmetic="other")
+    monkeypatch.setattr("quorate.proofs.verification.current_determinism", lambda device: mine)
+    with pytest.raises(DataError, match="may be honest: this machine rounds otherwise"):
+        settle(*(Prover(tmp_path / name, loop()) for name in ("one", "two")), loop())
+    (tmp_path / "two" / "leaves").write_bytes((tmp_path / "one" / "leaves").read_bytes())
+    with pytest.raises(DataError, match="is not the proof that its worker has signed"):
+        settle(*(Prover(tmp_path / name, loop()) for name in ("one", "two")), loop())
 
 
 def test_a_dispute_is_refused_in_another_determinism_class(tmp_path, monkeypatch):

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -12,12 +12,13 @@ from torch.nn.functional import cross_entropy
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.proofs import determinism, recorder
+from quorate.proofs.challenge import Challenge
 from quorate.proofs.claim import Claim, Platform
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.keys import Signer
-from quorate.proofs.loop import Loop
+from quorate.proofs.loop import Loop, reset_weights
 from quorate.proofs.procedure import job_of
-from quorate.proofs.response import Proof
+from quorate.proofs.response import Proof, ReceivedResponse, respond
 from quorate.proofs.state import State, digest_of_state, leaf_of
 from quorate.proofs.verification import Tolerance, Verdict, relative_distances, verify
 from quorate.tasks import Data
@@ -200,6 +201,99 @@ def test_in_another_determinism_class_a_tolerance_is_needed_and_accepts_only_hon
     for forged in (lazy, slow):
         verdict = checked(forged, tolerance=tolerance)
         assert all(segment.error for segment in verdict.segments)
+
+
+TOLERANCE = Tolerance(0.05, 0.05)
+
+
+def pushed(share: float, segments, group: str = "weights/", agreed=loop) -> Forged:
+    """Return a proof in which these segments change a group of tensors by a share more than they should."""
+    procedure, rand = agreed(), seed(agreed())
+    states = [procedure.begin(rand)]
+    for number, first in enumerate(range(0, STEPS, EVERY)):
+        end = dict(procedure.replay(states[-1], first, min(first + EVERY, STEPS), rand, EVERY))
+        for name, each in end.items():
+            if number in segments and group in name:
+                end[name] = each + share * (each - states[-1][name] if group == "weights/" else each)
+        states.append(end)
+    return Forged.of(states, agreed())
+
+
+@pytest.mark.parametrize("group", ["weights/", "rest/"])
+@pytest.mark.parametrize(("share", "segments"), [(0.045, range(6)), (0.045, (1, 4)), (0.002, range(6))])
+def test_forgeries_within_the_tolerance_are_rejected_as_beyond_rounding(monkeypatch, share, segments, group):
+    forged = pushed(share, segments, group)
+    elsewhere(monkeypatch)
+    verdict = checked(forged, tolerance=TOLERANCE)
+    assert [each.number for each in verdict.outliers] == list(segments)
+    assert (verdict.accepted, verdict.doubt) == (False, None)
+    assert "than rounding explains" in verdict.errors[0]
+
+
+def test_a_large_tensor_does_not_hide_the_forgery_of_a_small_one(monkeypatch):
+    forged = pushed(1.0, range(6), "5/exp_avg_sq", normalised)
+    elsewhere(monkeypatch)
+    verdict = verify(forged.claim, forged, [0, 1], normalised(), nonce=NONCE, tolerance=Tolerance(0.4, 0.4))
+    assert max(each.rest_distance for each in verdict.segments) < 0.01
+    assert len(verdict.outliers) == 2
+
+
+def test_a_single_outlier_is_accepted_and_reported_with_its_distance(monkeypatch):
+    forged = pushed(0.03, [2])
+    elsewhere(monkeypatch)
+    verdict = checked(forged, tolerance=TOLERANCE)
+    assert (verdict.accepted, verdict.exact, verdict.tolerance) == (True, False, TOLERANCE)
+    assert [(each.number, each.distance) for each in verdict.outliers] == [(2, pytest.approx(0.03, rel=0.01))]
+    assert not verify(forged.claim, forged, [2], loop(), nonce=NONCE, tolerance=TOLERANCE).accepted
+
+
+def step_in_float64(model, optimizer, x, y):
+    """Compute an honest step with other rounding errors."""
+    optimizer.zero_grad()
+    cross_entropy(model.double()(x.double()), y).backward()
+    model.float()
+    optimizer.step()
+
+
+def test_an_honest_worker_that_rounds_otherwise_is_accepted_but_not_bit_by_bit(monkeypatch):
+    def initialize(model):
+        reset_weights(model)
+        for each in model.parameters():
+            each.data.copy_(each.nextafter(torch.ones(())))
+
+    honest = Forged.of(trained(loop(body=step_in_float64, initialize=initialize), seed()), loop())
+    mine = replace(current_determinism(), arithmetic="other")
+    monkeypatch.setattr("quorate.proofs.verification.current_determinism", lambda device: mine)
+    verdict = checked(honest, tolerance=TOLERANCE)
+    assert (verdict.accepted, verdict.exact, verdict.outliers) == (True, False, ())
+    assert 0 < max(each.distance for each in verdict.segments) < 1e-4
+    assert "rounds otherwise" in checked(honest).doubt
+    assert "rounding alone" in checked(honest, tolerance=Tolerance(1e-12, 1e-12)).doubt
+
+
+def test_a_tolerance_does_not_admit_other_initial_weights(monkeypatch):
+    def initialize(model):
+        reset_weights(model)
+        model[0].weight.data[0, 0] += 0.001
+
+    forged = Forged.of(trained(loop(initialize=initialize), seed()), loop())
+    elsewhere(monkeypatch)
+    verdict = checked(forged, tolerance=TOLERANCE)
+    assert ("are not those of the seed" in verdict.errors[0], verdict.doubt) == (True, None)
+
+
+def test_checkpoints_that_another_machine_lacks_are_not_held_against_the_worker(tmp_path, monkeypatch):
+    train(tmp_path / "proof", body=step_in_float64)
+    proof = Proof(tmp_path / "proof", loop())
+    elsewhere(monkeypatch)
+    for ends in (False, True):
+        challenge = Challenge(claim=proof.claim.id, parts=[2], ends=ends)
+        respond(proof, challenge, tmp_path / str(ends))
+        response = ReceivedResponse(tmp_path / str(ends), challenge)
+        verdict = verify(proof.claim, response, [2], loop(), nonce=NONCE, tolerance=TOLERANCE)
+        assert verdict.accepted if ends else "--ends" in verdict.doubt
+    (tmp_path / "proof" / "checkpoints" / "0000000002.safetensors").unlink()
+    assert "--ends" in verify(proof.claim, proof, [2], loop(), nonce=NONCE, tolerance=TOLERANCE).doubt
 
 
 def test_counters_don_t_hide_the_distance_of_other_tensors():

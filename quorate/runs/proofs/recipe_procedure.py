@@ -6,12 +6,14 @@ A run on real processes gives the same bits as the simulator, so that both can b
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -21,20 +23,24 @@ from quorate.core.digests import digest_of_json
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaves, nest
+from quorate.core.version import VERSION
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.batching import Batching
-from quorate.proofs.claim import Job, differing_settings
-from quorate.proofs.state import REST, WEIGHTS, State
+from quorate.proofs.claim import Claim, Job, differing_settings
+from quorate.proofs.procedure import data_root
+from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state
+from quorate.proofs.store import read_tensors
 from quorate.runs import workloads
-from quorate.runs.engines.simulator import play
+from quorate.runs.engines.simulator import play, schedule_of
+from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
-from quorate.training.frozen_state import frozen_parameters
 from quorate.training.sync_periods import stateful
 from quorate.training.training import Training
 
 _SHARED, _OWN = "shared", "own"
 _PARAMETERS = "parameters"
+_PART_OF_MODEL = re.compile(rf"^{REST}(?={_OWN}\.\d+\.(part|shares)(\.|$))")  # weights of a divided model
 _NOT_DECLARED = ("availability",)
 _NOT_IN_0_2 = [  # (part, setting, default): declared since version 0.3, as they are not marked with `registry.ADDED`
     ("easgd", "barrier", 100),
@@ -71,6 +77,8 @@ class RecipeProcedure:
                 "audits = 1 in [program], which recomputes random replies of clients",
             )
         name, period = recipe.tables["program"]["name"], recipe.program.keywords.get("period")
+        if recipe.epochs is not None:
+            raise RecipeError("a proof needs a number of steps, not of epochs", "`steps` for `epochs` in [program]")
         if steps is None or name == "sparse_server":
             raise RecipeError(f"the program `{name}` does not support proofs", 'name = "synchronous_sgd" in [program]')
         if plan.nondeterministic or (period is not None and "control" in stateful(period).needs):
@@ -95,6 +103,59 @@ class RecipeProcedure:
             )
         self.steps, self._recipe, self._size, self._data = steps, recipe, size, data
         self._training: tuple[Rand, Training] | None = None
+        self.compares_bits = plan.needs_equal_machines
+        self.secret_state = plan.secret_state
+        """The names in the shared state that depend on secrets, and are left out of the proof."""
+
+    def require_recordable(self, rand: Rand) -> None:
+        """Refuse a training whose honest proof would not be accepted, before it begins.
+
+        Raises:
+            RecipeError: with the setting to change.
+        """
+        from quorate.runs.self_check import run_self_check
+
+        recipe, name = replace(self._recipe, seed=rand.seed), self._recipe.tables["program"]["name"]
+        is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"
+        obstacles = [
+            (name == "auto", "`auto` chooses by measured times", 'name = "local_sgd" in [program]'),
+            (
+                recipe.tables["program"].get("micro_batches") == "auto",
+                "the number of micro-batches is chosen by measured times",
+                "micro_batches = 4 in [program]",
+            ),
+            (is_measured, "the model is divided by measured times", "leave out `costs` in [cut]"),
+            (
+                schedule_of(recipe, self._size).changes_members,
+                "workers leave or join at times of the clock",
+                "leave out the events `crash`, `join` and `cut` in [cluster]",
+            ),
+            (
+                recipe.early_stopping.metric is not None,
+                "early stopping delivers another model than that of the last step",
+                "leave out [early_stopping]",
+            ),
+            (recipe.processes.device != "cpu", "a recipe is verified on the CPU", 'device = "cpu" in [processes]'),
+        ]
+        for applies, problem, hint in obstacles:
+            if applies:
+                raise RecipeError(f"this training can't be proven: {problem}", hint)
+        training = self.training(rand)
+        workloads.of(recipe, self._size).require_possible(recipe, training)
+        checked, _, _ = run_self_check(recipe, self._size, training, simulated=False)
+        if set(checked.self_check.plain) - set(recipe.self_check.plain) - {"vectorising"}:
+            raise RecipeError(
+                "this training can't be proven: the self-check changes its steps, which a verifier would not do",
+                f"plain = {json.dumps(checked.self_check.plain)} in [self_check], for worker and verifier",
+            )
+        start, last = self.begin(rand), min(2, self.steps)
+        end = self.replay(start, 0, 1, rand, 1)
+        end = self.replay(end, 1, last, rand, 1) if last > 1 else end
+        if digest_of_state(end) != digest_of_state(self.replay(start, 0, last, rand, 1)):
+            raise RecipeError(
+                "this training can't be proven: its first steps give other bits when repeated from a checkpoint",
+                "a task and a program that keep all their state in checkpoints, and draw from the run's seed only",
+            )
 
     @cached_property
     def _task(self) -> Task:
@@ -120,6 +181,14 @@ class RecipeProcedure:
     def _omit(self, table: dict[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
+    def choose_reading(self, job: Job) -> RecipeProcedure:
+        """Return this training with files read as versions up to 0.3 read them, if only that gives the job's data."""
+        if data_root(self.data).hex() == job.data:
+            return self
+        old = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
+        old.rules = "those of versions up to 0.3 for reading tables and labels"
+        return old if data_root(old.data).hex() == job.data else self
+
     def candidates(self, job: Job) -> list[RecipeProcedure]:
         """Return this training by the rules of each version that may have made a job, the current rules first."""
         of_0_3 = self
@@ -127,7 +196,7 @@ class RecipeProcedure:
             of_0_3 = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
         for omitted in (_NOT_IN_0_2, _NOT_IN_0_1):
             old = copy(of_0_3)
-            old.old_rules, old._omitted, old._training = True, omitted, None
+            old.old_rules, old.rules, old._omitted, old._training = True, RecipeProcedure.rules, omitted, None
             if old.declared == job.declared and differing_settings(job.declared, self.declared):
                 return [old]
         # These programs declare the same settings in all versions, but now weight workers by their samples.
@@ -139,57 +208,64 @@ class RecipeProcedure:
         of_0_3.rules = "those of versions up to 0.3, whose `fltrust` counts the trusted update,"
         return [self, of_0_3]
 
-    def explain_rejection(self, rand: Rand) -> str | None:
-        """Return why an honest proof of an earlier version would be rejected for this training; None if it wouldn't."""
-        training = self.training(rand)
-        frozen = frozen_parameters(training.gradient.objective)
-        if any(name in frozen for name, _, _ in training.layout.places[len(training.layout.parameters.places) :]):
-            what = "did not store frozen parameters that the model changes"
-        elif training.loss_weights.vary:
-            what = "weighted this loss by the number of samples, and not by its normaliser"
-        else:
+    def explain_version(self, claim: Claim) -> str | None:
+        """Return why an honest proof of the claim's version may differ from this version's results; None if not."""
+        if claim.quorate == VERSION:
             return None
-        return f"Versions up to 0.3 {what}: verify a proof of such a version with that version."
+        if claim.quorate:
+            return f"the proof is of version {claim.quorate}, whose results may differ; verify it with that version"
+        return explain_correction(self._recipe, self._size, self.training(claim.job.rand))
+
+    def rename_weights(self, state: State) -> State:
+        """Return a state with the parts of a divided model under "weights/"; commitments have them under "rest/"."""
+        return {_PART_OF_MODEL.sub(WEIGHTS, name): each for name, each in state.items()}
 
     def training(self, rand: Rand) -> Training:
         """Return the prepared task with a proof's random stream."""
         if self._training is None or self._training[0] != rand:
-            training = replace(self._recipe, seed=rand.seed).training(self._size, self._data)
+            training = replace(self._recipe, seed=rand.seed).training(self._size, self._data, divided=True)
             assert isinstance(training, Training)
             self._training = rand, training
         return self._training[1]
 
     def begin(self, rand: Rand) -> State:
-        window = ReplayWindow(self._size, 0, 0, None, self.steps)
+        window = ReplayWindow(self._size, 0, 0, None, self.steps, self.secret_state)
         self._simulate(rand, window)
         return window.state
 
     def replay(self, state: State, first: int, last: int, rand: Rand, every: int) -> State:
-        window = ReplayWindow(self._size, first, last, state, every)
+        window = ReplayWindow(self._size, first, last, state, every, self.secret_state)
         self._simulate(rand, window)
         return window.state
 
     def model_at(self, state: State, rand: Rand) -> State:
         """Return the tensors of the trained model, named as in `parameters.safetensors`."""
-        parameters = self._simulate(rand, ReplayWindow(self._size, self.steps, self.steps, state, self.steps))
-        training = self.training(rand)
+        returned = self._simulate(rand, ReplayWindow(self._size, self.steps, self.steps, state, self.steps))
+        training, workload = self.training(rand), workloads.of(self._recipe, self._size)
+        if self._recipe.plan(self._size).divided:
+            with TemporaryDirectory() as folder:
+                workload.save(Path(folder), range(self._size), returned, training, True)
+                workload.joined(Path(folder), self._size, None, training, True)
+                return read_tensors(Path(folder) / "parameters.safetensors")
+        parameters = workload.whole(returned)
         views = {name.removeprefix("model."): view for name, view in training.layout.views(parameters).items()}
         return views | training.untrained(parameters)
 
     def untrained(self, rand: Rand) -> Set[str]:
         """Return the names in `model_at` of what training does not change; runs of version 0.1 don't store them."""
+        if self._recipe.plan(self._size).divided:
+            return frozenset()
         training = self.training(rand)
         return training.untrained(training.initial()).keys()
 
-    def _simulate(self, rand: Rand, window: ReplayWindow) -> Any:
-        """Run the program until the window ends; return its result if it finishes before."""
+    def _simulate(self, rand: Rand, window: ReplayWindow) -> Sequence[Any]:
+        """Run the program until the window ends; return the results of its ranks if it finishes before."""
         training = self.training(rand)
         recipe = replace(self._recipe, seed=rand.seed)
         with suppress(ReplayEnded):
             exact = Batching(exact=True)
-            returned = play(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
-            return workloads.of(recipe, self._size).whole(returned)
-        return None
+            return play(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
+        return ()
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
         return drawn(first, last, rand)
@@ -210,17 +286,20 @@ class StateCollector:
     Args:
         count: number of workers that report their state here.
         on_complete: called with the step and the merged state.
+        omitted: The names in the shared state that are left out.
     """
 
-    def __init__(self, count: int, on_complete: Callable[[int, dict[str, Tensor]], None]) -> None:
-        self._count, self._on_complete = count, on_complete
+    def __init__(
+        self, count: int, on_complete: Callable[[int, dict[str, Tensor]], None], omitted: Sequence[str] = ()
+    ) -> None:
+        self._count, self._on_complete, self._omitted = count, on_complete, omitted
         self._partial: dict[int, tuple[dict[str, Tensor], set[int]]] = {}
 
     def add(self, step: int, rank: int, shared: Tree, own: Tree) -> None:
         """Add a worker's state; the shared state is that of the first worker."""
         state, ranks = self._partial.setdefault(step, ({}, set()))
         if not ranks:
-            state |= _named(_SHARED, shared)
+            state |= _named(_SHARED, {name: each for name, each in shared.items() if name not in self._omitted})
         state |= _named(f"{_OWN}.{rank}", own)
         ranks.add(rank)
         if len(ranks) == self._count:
@@ -234,12 +313,15 @@ class ReplayWindow(NullRecorder):
     Args:
         state: after `first` steps; None: the initial state.
         every: steps between two checkpoints, at which some programs have a barrier.
+        omitted: The names in the shared state that are left out.
     """
 
-    def __init__(self, size: int, first: int, last: int, state: State | None, every: int) -> None:
+    def __init__(
+        self, size: int, first: int, last: int, state: State | None, every: int, omitted: Sequence[str] = ()
+    ) -> None:
         self._first, self._last, self._every = first, last, every
         self._start = None if state is None else _tree(state)
-        self._collector = StateCollector(size, self._end)
+        self._collector = StateCollector(size, self._end, omitted)
         self.state: State = {}
 
     def _end(self, step: int, state: dict[str, Tensor]) -> None:

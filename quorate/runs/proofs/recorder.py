@@ -40,6 +40,8 @@ def settings(
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the recipe with the seed of its proof, and the entry of `run.json` that enables the proof.
 
+    Simulated workers are computed one by one, as the verifier computes them.
+
     Args:
         nonce, every: see `Job`.
         disk_limit, compress: see `CheckpointStore`.
@@ -47,9 +49,13 @@ def settings(
     Raises:
         QuorateError: if the recipe's training is not reproducible.
     """
-    job = job_of(RecipeProcedure(recipe, size, data), nonce, every)
-    entry = {"job": job.model_dump(mode="json"), "room": disk_limit, "differences": compress}
-    return replace(recipe, seed=job.rand.seed), {KEY: entry}
+    procedure = RecipeProcedure(recipe, size, data)
+    job = job_of(procedure, nonce, every)
+    procedure.require_recordable(job.rand)
+    entry: dict[str, Any] = {"job": job.model_dump(mode="json"), "room": disk_limit, "differences": compress}
+    entry |= {"omitted": list(procedure.secret_state)} if procedure.secret_state else {}
+    exact = recipe.simulator if recipe.is_exact(size) else recipe.simulator.model_copy(update={"batching": "exact"})
+    return replace(recipe, seed=job.rand.seed, simulator=exact), {KEY: entry}
 
 
 @contextmanager
@@ -64,15 +70,15 @@ def with_proof_recording(record: Recorder, where: Path, ranks: Sequence[int], si
     if entry is None:
         yield record
         return
-    job = Job.model_validate(entry["job"])
+    job, omitted = Job.model_validate(entry["job"]), entry.get("omitted", ())
     if len(ranks) < size:
         store = CheckpointStore(_of_rank(where, ranks[0]))
-        yield ProofRecorder(record, job, 1, ranks[0] == 0, store.write, lambda: None)
+        yield ProofRecorder(record, job, 1, ranks[0] == 0, store.write, lambda: None, omitted)
         return
     recording = Recording(where / FOLDER, job, current_determinism(), entry["room"], entry["differences"])
     try:
         yield ProofRecorder(
-            record, job, size, True, lambda number, state: _add(recording, number, state), recording.flush
+            record, job, size, True, lambda number, state: _add(recording, number, state), recording.flush, omitted
         )
     finally:
         recording.close()
@@ -139,6 +145,7 @@ class ProofRecorder:
         first: whether rank 0 is among them, which also reports the shared state.
         on_checkpoint: called with the number and the state of each checkpoint that all of these workers have reached.
         flush: waits until checkpoints of the proof are written, before the run takes a checkpoint of its own.
+        omitted: The names in the shared state that are left out of the proof.
     """
 
     def __init__(
@@ -149,9 +156,12 @@ class ProofRecorder:
         first: bool,
         on_checkpoint: Callable[[int, dict[str, Tensor]], None],
         flush: Callable[[], None],
+        omitted: Sequence[str] = (),
     ) -> None:
         self._record, self._job, self._first, self._flush = record, job, first, flush
-        self._collector = StateCollector(count, lambda step, state: on_checkpoint(-(-step // job.every), state))
+        self._collector = StateCollector(
+            count, lambda step, state: on_checkpoint(-(-step // job.every), state), omitted
+        )
         self.evaluates, self.leave = record.evaluates, record.leave
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:

@@ -1,0 +1,43 @@
+"""Results that were corrected after version 0.3, so that an honest proof of such a version can't be recomputed."""
+
+from __future__ import annotations
+
+import json
+
+from quorate.runs.recipe.recipe import Recipe
+from quorate.training.frozen_state import frozen_parameters
+from quorate.training.prepared import PreparedTask
+from quorate.training.training import Training
+
+_UNCHANGED_TASKS = ("cifar10", "digits", "digits_cnn", "logistic_regression", "mnist", "svm")
+"""Tasks whose data, model and loss no correction concerns."""
+
+
+def explain_correction(recipe: Recipe, size: int, training: PreparedTask) -> str | None:
+    """Return why versions up to 0.3 may have computed other results for a recipe; None if they computed the same."""
+    program = recipe.tables["program"]["name"]
+    if program in ("auto", "blind_vote"):
+        return f"versions up to 0.3 recorded proofs of `{program}` that no version can verify; record it again"
+    if not recipe.is_exact(size):
+        return f"versions up to 0.3 computed {size} simulated workers at once, with other rounding; record it again"
+    if (correction := _find_correction(training)) is not None:
+        return f"versions up to 0.3 {correction}, which was corrected since; verify the proof with its version"
+    has_own_code = ".py:" in json.dumps(dict(recipe.tables), default=str)
+    if recipe.tables["task"]["name"] in _UNCHANGED_TASKS and not has_own_code:
+        return None
+    return (
+        'the proof is of a version up to 0.3, and results of such trainings were corrected since (see "Changes results"'
+        " in the changelog); verify it with its version"
+    )
+
+
+def _find_correction(training: PreparedTask) -> str | None:
+    """Return a correction that is known to concern a training."""
+    if not isinstance(training, Training):
+        return None
+    if training.loss_weights.vary:
+        return "weighted this loss by the number of samples, and not by its normaliser"
+    frozen = frozen_parameters(training.gradient.objective)
+    if any(name in frozen for name, _, _ in training.layout.places[len(training.layout.parameters.places) :]):
+        return "did not store frozen parameters that the model changes"
+    return None

@@ -1,0 +1,174 @@
+"""An honest proof of every program is accepted, or it is refused before the training; new programs are found."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import tomli_w
+
+from quorate.core import registry
+from quorate.proofs import keys
+from quorate.proofs.claim import write_document
+from quorate.proofs.determinism import current_determinism
+from quorate.proofs.procedure import job_of
+from quorate.proofs.recorder import Recording, sign_proof, signed_claim
+from quorate.proofs.response import Proof
+from quorate.runs.proofs.recipe_procedure import RecipeProcedure
+from quorate.runs.recipe.recipe import load
+from tests.commands import call, refusal
+from tests.tasks.vertical.parties import PARTIES, write_tables
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_reports")]
+
+TASK = """
+from itertools import count
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from quorate.tasks import Data, Task
+
+X = (torch.arange(80 * 6) * 37 % 23).float().reshape(80, 6) / 8 - 1
+DATA, CALLS = Data(X, (X[:, 0] > 0).long()), count(1)
+
+def build():
+    return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 2))
+
+def plain():
+    return Task(model=build, loss=cross_entropy, train=DATA, test=DATA)
+
+def weighted():
+    return Task(model=build, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])), train=DATA, test=DATA)
+
+def stateful():
+    return Task(model=build, loss=lambda out, y: cross_entropy(out, y) / next(CALLS), train=DATA, test=DATA)
+"""
+PERIOD, RING = {"period": {"name": "every", "tau": 2}}, {"topology": {"name": "ring"}}
+SETTINGS = {
+    "audited_local_sgd": {"workers": 3, "program": {"tau": 2}},
+    "blind_vote": {"workers": 10},
+    "coded_sgd": {"workers": 3, "code": {"name": "repetition", "s": 1}},
+    "reactive_sgd": {"workers": 3},
+    "split_learning": {"workers": 3, "program": {"cut": 1}},
+    "vertical_split_learning": PARTIES | {"program": PARTIES["program"] | {"steps": 5, "secret_layers": False}},
+    "hierarchical_local_sgd": {"workers": 4, "sites": {"ranks": [[0, 1], [2, 3]]}, **PERIOD},
+    "fed_buff": {"workers": 20},
+    "volunteers": {"program": {"micro_batch": 4}},
+    **dict.fromkeys(("decoupled_diloco", "diloco", "downpour", "easgd", "local_sgd"), PERIOD),
+    **dict.fromkeys(("ad_psgd", "gossip", "push_sum"), RING),
+}
+VARIANTS = [
+    ("pipeline", {"workers": 4, "mesh": {"data": 2}, "program": {"local_steps": 2}}),
+    ("pipeline", {"mesh": {"within": 2}}),
+    ("sharded_sgd", {"program": {"shards": "parameters"}}),
+    ("local_sgd", {"program": {"overlap": 1}}),
+    ("synchronous_sgd", {"simulator": {"batching": "vectorised"}}),
+]
+REFUSED = {
+    "ad_psgd",
+    "auto",
+    "decoupled_diloco",
+    "downpour",
+    "fed_buff",
+    "federated",
+    "sparse_server",
+    "volunteers",
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("QUORATE_DATA", str(tmp_path))
+    Path("tasks.py").write_text(TASK)
+    keys.create(Path("worker.key"))
+
+
+def write(name, changes=None):
+    """Write `recipe.toml` for a program."""
+    given = SETTINGS.get(name, {}) | (changes or {})
+    known = registry.settings(registry.find("program", name))
+    length = {key: value for key, value in {"steps": 5, "rounds": 5, "batch": 8}.items() if key in known}
+    recipe = {
+        "workers": 2,
+        "task": {"name": "tasks.py:plain"},
+        "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9},
+        "record": {"evaluate": 2},
+        "diagnosis": {"trials": 0},
+        **given,
+        "program": {"name": name, **length, **given.get("program", {})},
+    }
+    Path("recipe.toml").write_text(tomli_w.dumps(recipe))
+    if name == "vertical_split_learning":
+        write_tables(Path())
+
+
+RECORD = ("proof", "record", "recipe.toml", "--key", "worker.key", "--every", 3, "--out", "run")
+VERIFY = ("proof", "verify", "run/proof", "recipe.toml", "--all")
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"), [*((name, {}) for name in sorted(set(registry.names("program")) - REFUSED)), *VARIANTS]
+)
+def test_an_honest_proof_is_accepted_with_its_model(name, changes, monkeypatch, capsys):
+    write(name, changes)
+    assert call(monkeypatch, *RECORD) == 0, capsys.readouterr().err
+    assert call(monkeypatch, *VERIFY) == 0, capsys.readouterr()
+    assert "compared bit by bit" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        *((name, {}) for name in sorted(REFUSED)),
+        ("pipeline", {"program": {"micro_batches": "auto"}}),
+        ("pipeline", {"cut": {"name": "balanced", "costs": "measured"}}),
+        ("synchronous_sgd", {"early_stopping": {"metric": "loss"}}),
+        ("synchronous_sgd", {"cluster": {"event": [{"at": "1 s", "kind": "crash", "ranks": [1]}]}}),
+        ("synchronous_sgd", {"task": {"name": "tasks.py:stateful"}}),
+    ],
+)
+def test_check_and_record_refuse_what_could_not_be_verified(name, changes, monkeypatch, capsys):
+    write(name, changes)
+    for words in (("check", "recipe.toml", "--proof"), RECORD):
+        message = " ".join(refusal(monkeypatch, capsys, *words).split())
+        assert any(each in message for each in ("can't be proven", "can't be reproduced", "not support proofs")), (
+            message
+        )
+    assert not Path("run").exists()
+
+
+@pytest.mark.parametrize(
+    ("task", "version", "doubt"),
+    [
+        ("tasks.py:weighted", "", "weighted this loss by the number of samples"),
+        ("tasks.py:plain", "", "results of such trainings were corrected since"),
+        ("tasks.py:plain", "9.1", "the proof is of version 9.1"),
+        ("tasks.py:weighted", None, None),
+        ("digits", "", None),
+    ],
+)
+def test_other_results_are_held_against_a_worker_unless_its_version_explains_them(
+    task, version, doubt, monkeypatch, capsys
+):
+    write("synchronous_sgd", {"task": {"name": task}})
+    procedure = RecipeProcedure(load(Path("recipe.toml")), 2, None)
+    job = job_of(procedure, "", 5)
+    start = procedure.begin(job.rand)
+    recording = Recording(Path("run/proof"), job, current_determinism())
+    recording.add(start, procedure.drawn(0, 5, job.rand))
+    recording.add(procedure.replay(start, 0, 4, job.rand, 5), procedure.drawn(5, 5, job.rand))  # not the verifier's end
+    recording.close()
+    claim, signer = sign_proof(Path("run/proof"), keys.load("worker.key")), keys.load("worker.key")
+    if version is not None:
+        leaves = Proof(Path("run/proof"), procedure).leaves
+        write_document(Path("run/proof/claim.json"), signed_claim(job, claim.platform, leaves, signer, version))
+    capsys.readouterr()
+    assert call(monkeypatch, *VERIFY, "--json") == 1
+    found = json.loads(capsys.readouterr().out)["doubt"]
+    assert found is None if doubt is None else doubt in found
+    assert call(monkeypatch, *VERIFY) == 1
+    output = capsys.readouterr().out
+    assert ("rejected" in output, "INVALID" in output, "not verified" not in output) == (doubt is None,) * 3
