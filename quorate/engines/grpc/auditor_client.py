@@ -95,7 +95,9 @@ class AuditorClient:
                     try:
                         return await self._connect(address)
                     except _LOST as error:
-                        reasons.append(f"{address}: {reason_of(error)}")
+                        reason = reason_of(error)
+                        is_idle = reason.startswith(grpc.StatusCode.UNIMPLEMENTED.name)
+                        reasons.append(f"{address}: {'no training with auditors runs now' if is_idle else reason}")
                 if not self._has_connected and all(map(is_foreign, reasons)):
                     raise not_valid(self._identity, reasons[-1])
                 attempt = 0 if self._last_contact > contact_before else attempt + 1
