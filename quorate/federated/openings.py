@@ -12,7 +12,7 @@ import json
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 
@@ -22,13 +22,30 @@ from quorate.federated import InMemoryReply, Reply, Request
 from quorate.federated.protected_updates import NAME, OPENING, ProtectedUpdates
 from quorate.privacy.secure_aggregation import Participant, Refused
 from quorate.privacy.secure_aggregation._openings import count_opening_bytes, forget_root, make_repeatable, open_masks
-
-if TYPE_CHECKING:
-    from quorate.federated.client import Client
+from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 
 _LABEL = b"quorate audited upload 1"
 _HEAD = struct.Struct("<??32s")  # see `Opening`
 _SIMULATED_KEY = "auditor key"
+
+
+class AuditedClients(Protocol):
+    """What openings need of a `quorate.federated.client.Client`, which documents these attributes."""
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def protected(self) -> ProtectedUpdates | None: ...
+
+    @property
+    def simulated_secrets(self) -> SimulatedSecrets: ...
+
+    @property
+    def withholds_loss(self) -> bool: ...
+
+    @property
+    def withholds_measures(self) -> bool: ...
 
 
 class Opening(NamedTuple):
@@ -74,7 +91,7 @@ class Openings:
 
     def protect(
         self,
-        clients: Client,
+        clients: AuditedClients,
         messages: Mapping[str, Message],
         numbers: Mapping[str, float],
         request: Request,
@@ -95,7 +112,7 @@ class Openings:
         return {**uploaded, OPENING: (torch.frombuffer(bytearray(sealed + signature), dtype=torch.uint8),)}, told
 
 
-def get_simulated_key(clients: Client) -> Unsealer:
+def get_simulated_key(clients: AuditedClients) -> Unsealer:
     """Return the key of a simulation's auditor, which checkpoints hold with the secrets of the clients."""
     own = clients.simulated_secrets.participant(clients.size, 0)
     if own.vault.read(_SIMULATED_KEY) is None:

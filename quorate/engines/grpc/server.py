@@ -47,7 +47,7 @@ from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 
 if TYPE_CHECKING:
-    from quorate.engines.grpc.auditor_sessions import AuditorSessions
+    from quorate.federated.upload_audits import Auditors
 
 T = TypeVar("T")
 _RECONNECT_SECONDS = 2.0  # at the end of a run, for clients that have just been disconnected
@@ -160,7 +160,7 @@ class FederationServer(StoredRounds):
         self._contributions = Contributions(samples or {}, store.accepted(), _registration)
         self.participant: Callable[[int], int | None] = lambda client: None
         """Returns to whom a registration belongs: equal numbers mean the same participant. None: to itself only."""
-        self.auditors: AuditorSessions | None = None
+        self.auditors: Auditors | None = None
         """The auditors of masked updates, if the recipe has such audits."""
         self.places = Places(self.sessions, store, violations or {})
         clients = self.sessions.clients
@@ -441,8 +441,6 @@ class FederationServer(StoredRounds):
     async def end_run(self, measures: Mapping[str, float | None]) -> None:
         """Inform all clients of the run's end; see `broadcast_end`."""
         self._finished = True
-        if self.auditors is not None:
-            await self.auditors.end_run()
         await broadcast_end(self.sessions, self._store, measures, self._rules.settings)
 
 

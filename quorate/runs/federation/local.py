@@ -16,6 +16,7 @@ from typing import Any
 from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
 from quorate.core.settings import AuditorSettings
+from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
@@ -122,7 +123,8 @@ async def _all_connected(server: FederationServer) -> AsyncIterator[None]:
     clients = server.sessions.clients  # in a resumed run, some may be excluded, or have a request since before
     while any(each.stream is None and each.excluded is None for each in clients) and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)
-    while server.auditors is not None and not server.auditors.are_connected and time.monotonic() < deadline:
+    auditors = server.auditors
+    while isinstance(auditors, AuditorSessions) and not auditors.are_connected and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)
     try:
         yield

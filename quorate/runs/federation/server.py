@@ -335,16 +335,19 @@ async def _serve(
                 rounds=recipe.program.keywords.get("rounds", recipe.steps),
                 samples=facts.get("samples"),
             )
+            auditors = None
             if clients.openings is not None:
                 tolerance, patience = clients.openings.tolerance, recipe.program.keywords["patience"]
-                auditors, settled = list_auditors(recipe), settled_of(recipe)
-                server.auditors = AuditorSessions(server, identity, rules, auditors, tolerance, patience, settled)
-            streams = {} if server.auditors is None else {AUDIT: server.auditors.serve}
+                named, settled = list_auditors(recipe), settled_of(recipe)
+                server.auditors = auditors = AuditorSessions(
+                    server, identity, rules, named, tolerance, patience, settled
+                )
+            streams = {} if auditors is None else {AUDIT: auditors.serve}
             async with grpc_server(server.sessions, identity, rules, address, streams) as port:
                 on_listening(port)
                 async with AsyncExitStack() as active:
-                    if server.auditors is not None:
-                        active.callback(server.auditors.close)
+                    if auditors is not None:
+                        active.callback(auditors.close)
                     if companion is not None:
                         await active.enter_async_context(companion(server))
                     parameters = await server.run(rounds.program)
@@ -358,5 +361,7 @@ async def _serve(
                         )
                         store.discard_replies()
                     result = records.result(traffic)
+                    if auditors is not None:
+                        await auditors.end_run()
                     await server.end_run(measures_of(result))
                     return result

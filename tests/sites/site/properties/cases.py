@@ -203,6 +203,8 @@ def _offer(draw, folder, rules):
         "held_out": draw.one(*[None] * 5, 0.1, 0.35, rare=(0.5, 0.9)),
         "require": draw.one(None, rare=({"samples": 1},)),
     }
+    if privacy.get("bits") == 16 and not noise and not by_example:  # an auditor that no site's rules list
+        program["audits"], privacy["auditors"] = 1, [{"name": "stranger", "key": "ab" * 32}]
     if draw.chance(0.01):
         program = draw.one({"name": "volunteers", "steps": 2, "batch": 2}, {"name": "synchronous_sgd", "steps": 2})
     algorithms = [None, "fed_avg", "fed_prox"]

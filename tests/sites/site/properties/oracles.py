@@ -131,10 +131,12 @@ def crashes(outcomes):
 
 
 def unasked(case, outcomes):
-    """Yield files that were read before a person has approved, and pretrained models that the rules don't allow."""
+    """Yield files that were read before a person has approved, and models and auditors that the rules don't allow."""
     for number, outcome in enumerate(outcomes):
         if outcome.read_early:
             yield Hole("read before approval", f"recipe {number}: {outcome.read_early[:3]}")
         model = outcome.offer.recipe["task"].get("model")
         if outcome.replies and model in MODELS.values() and model not in case.rules.get("models", [model]):
             yield Hole("a model that is not allowed", f"recipe {number}: {model}")
+        if outcome.replies and outcome.offer.recipe.get("privacy", {}).get("auditors"):
+            yield Hole("an auditor that is not allowed", f"recipe {number}")
