@@ -46,7 +46,6 @@ class Runs:
 
     def __init__(self, folder, kind):
         self.folder, self.recipe, self.noisy = folder, recipe(**KINDS[kind]), kind in ("central", "tree")
-        self.tolerance = 1e-2 if self.noisy else 1e-4 if kind == "encrypted_proofs" else 1e-6
         self.identities, self.data = create_identities(folder, 3), data_folders(folder, SIZES)
         self.undisturbed, self.result = self.run(None)
 
@@ -56,7 +55,7 @@ class Runs:
         result = run(lambda: lab.run(self.recipe, self.data))
         where = lab.disk / "run"
         expected = averaged([SIZES] * 2, weighted=not self.noisy)
-        torch.testing.assert_close(trained(where), expected, rtol=0, atol=self.tolerance)
+        torch.testing.assert_close(trained(where), expected, rtol=0, atol=1e-2 if self.noisy else 1e-6)
         assert [(line["step"], line["clients"]) for line in read_lines(where / "metrics.jsonl")] == [(1, 3), (2, 3)]
         rounds = [(line["round"], line["accepted"], line["refused"]) for line in read_lines(where / "rounds.jsonl")]
         assert rounds == [(1, [0, 1, 2], []), (2, [0, 1, 2], [])]

@@ -46,10 +46,10 @@ def test_the_model_is_that_of_plain_training(tmp_path, changes):
     result = simulate(tmp_path / "proofs", **changes)
     simulate(tmp_path / "plain", privacy=PLAIN, **changes)
     assert not result.get("excluded")
-    torch.testing.assert_close(*(read_parameters(tmp_path / each) for each in ("proofs", "plain")), rtol=0, atol=1e-3)
+    torch.testing.assert_close(*(read_parameters(tmp_path / each) for each in ("proofs", "plain")), rtol=0, atol=1e-5)
     found, expected = (read_lines(tmp_path / each / "metrics.jsonl") for each in ("proofs", "plain"))
     assert [each["checked"] for each in found] == [each["clients"] for each in expected]
-    assert [each["train_loss"] for each in found] == pytest.approx([each["train_loss"] for each in expected], abs=1e-3)
+    assert [each["train_loss"] for each in found] == pytest.approx([each["train_loss"] for each in expected], abs=1e-5)
 
 
 @pytest.mark.parametrize(("attack", "round"), [("sign_flip", 1), ("replay", 2)])
