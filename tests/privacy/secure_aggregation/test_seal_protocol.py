@@ -10,6 +10,7 @@ from quorate.privacy.secure_aggregation._encrypted_sums import digests, sign_par
 from quorate.privacy.secure_aggregation._seal_protocol import _load_key
 from tests.privacy.secure_aggregation.encrypted_lab import Federation, prepared
 
+pytestmark = pytest.mark.integration
 LIKE = (torch.empty(100, dtype=torch.int32),)
 
 
