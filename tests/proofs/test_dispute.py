@@ -101,6 +101,7 @@ def test_a_party_must_provide_the_state_of_its_digest():
         dispute(*others, loop(), job_of(loop(), NONCE, EVERY))
 
 
+@pytest.mark.integration
 def test_of_two_forgers_the_later_one_is_called_correct_in_the_recomputed_steps_only(tmp_path):
     for name, first in (("early", 6), ("late", 15)):
         train(tmp_path / name, body=forged_from(first))
@@ -113,6 +114,7 @@ def test_of_two_forgers_the_later_one_is_called_correct_in_the_recomputed_steps_
     assert "no step was recomputed" in next(describe_outcome(outcome, (Path("late"),) * 2, 22))
 
 
+@pytest.mark.integration
 def test_a_dispute_blames_nobody_for_altered_leaves_or_for_other_rounding(tmp_path, monkeypatch):
     train(tmp_path / "one")
     train(tmp_path / "two", body=forged_from(5))

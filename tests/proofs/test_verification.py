@@ -221,6 +221,7 @@ def pushed(share: float, segments, group: str = "weights/", agreed=loop) -> Forg
 
 @pytest.mark.parametrize("group", ["weights/", "rest/"])
 @pytest.mark.parametrize(("share", "segments"), [(0.045, range(6)), (0.045, (1, 4)), (0.002, range(6))])
+@pytest.mark.integration
 def test_forgeries_within_the_tolerance_are_rejected_as_beyond_rounding(monkeypatch, share, segments, group):
     forged = pushed(share, segments, group)
     elsewhere(monkeypatch)
@@ -230,6 +231,7 @@ def test_forgeries_within_the_tolerance_are_rejected_as_beyond_rounding(monkeypa
     assert "than rounding explains" in verdict.errors[0]
 
 
+@pytest.mark.integration
 def test_a_large_tensor_does_not_hide_the_forgery_of_a_small_one(monkeypatch):
     forged = pushed(1.0, range(6), "5/exp_avg_sq", normalised)
     elsewhere(monkeypatch)
@@ -238,6 +240,7 @@ def test_a_large_tensor_does_not_hide_the_forgery_of_a_small_one(monkeypatch):
     assert len(verdict.outliers) == 2
 
 
+@pytest.mark.integration
 def test_a_single_outlier_is_accepted_and_reported_with_its_distance(monkeypatch):
     forged = pushed(0.03, [2])
     elsewhere(monkeypatch)
@@ -255,6 +258,7 @@ def step_in_float64(model, optimizer, x, y):
     optimizer.step()
 
 
+@pytest.mark.integration
 def test_an_honest_worker_that_rounds_otherwise_is_accepted_but_not_bit_by_bit(monkeypatch):
     def initialize(model):
         reset_weights(model)
@@ -282,6 +286,7 @@ def test_a_tolerance_does_not_admit_other_initial_weights(monkeypatch):
     assert ("are not those of the seed" in verdict.errors[0], verdict.doubt) == (True, None)
 
 
+@pytest.mark.integration
 def test_checkpoints_that_another_machine_lacks_are_not_held_against_the_worker(tmp_path, monkeypatch):
     train(tmp_path / "proof", body=step_in_float64)
     proof = Proof(tmp_path / "proof", loop())
