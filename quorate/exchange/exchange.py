@@ -546,7 +546,7 @@ def require_compatible(exchange: Exchange) -> None:
         exchange.properties.opens >= needed,
         f"{who} needs each worker's update, but"
         f" {codec if exchange.privacy is None else 'secure aggregation'} reveals only their sum",
-        'name = "mean" in [aggregator]',
+        'knowledge = "own" in [adversary]' if only_sum else 'name = "mean" in [aggregator]',
     )
     require(
         exchange.collective is backend or exchange.uses_all_reduce,

@@ -106,7 +106,9 @@ class RoundLog:
 
     def refused(self, client: int, why: str, malicious: bool = False, final: bool = False) -> None:
         """Record that a client's reply was rejected; `final`: the client is excluded from the rest of the run."""
-        self._refused.append({"client": client, "why": why, "hostile": malicious} | ({"final": True} if final else {}))
+        entry = {"client": client, "why": why, "hostile": malicious} | ({"final": True} if final else {})
+        if not (final and entry in self._refused):  # a resumed server may exclude a client again
+            self._refused.append(entry)
 
     def resumed(self, excluded: Mapping[int, str]) -> None:
         """Record excluded clients, and the reasons, that a crash has kept out of the file."""

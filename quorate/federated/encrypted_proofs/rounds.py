@@ -11,6 +11,7 @@ import math
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from statistics import median_low
 from typing import NamedTuple
 
 import torch
@@ -22,11 +23,12 @@ from quorate.federated import NoClientsLeft, Reply, Request, Server
 from quorate.federated.encrypted_proofs import FORGED
 from quorate.federated.encrypted_proofs.key_holder import KEYS, Verdict
 from quorate.federated.encrypted_proofs.receipts import Receipt, compute_digest, read_receipt, to_bytes, to_tensor
-from quorate.federated.encrypted_proofs.statements import digest_statement, require_size, view_round
+from quorate.federated.encrypted_proofs.statements import LEAST_WEIGHT, digest_statement, require_size, view_round
 from quorate.federated.encrypted_proofs.uploads import COMMITTED, MOST_QUERIES, ProvenUpdates, digest_upload
 from quorate.federated.protected_updates import NAME, WEIGHT, ProtectedUpdates, Revealed
 from quorate.federated.round_settings import RoundSettings
 from quorate.federated.secure_rounds import SecureRounds
+from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.encrypted_proofs.ckks import CIPHERTEXT, PUBLIC_KEYS, SLOTS, load_context
 from quorate.privacy.encrypted_proofs.statement import Proof, Statement
 from quorate.privacy.encrypted_proofs.verifier import add_updates, compute_tolerance, decode_sum, make_query
@@ -67,6 +69,24 @@ class Rejection(NamedTuple):
     is_forged: bool
 
 
+class _BoundedUnit(WeightUnit):
+    """A unit of weights that no client can raise so far that most others are too light for a proof.
+
+    Until it has committed to its rows, a client can report any number of them.
+    """
+
+    _most_samples = math.inf
+
+    def _choose(self, selected: Collection[int]) -> float:
+        reported = [self._server.facts(client).get("samples", 0.0) for client in range(self._server.size)]
+        self._most_samples = median_low([each for each in reported if each] or [math.inf]) / (2 * LEAST_WEIGHT)
+        return super()._choose(selected)
+
+    def _samples(self, client: int) -> float:
+        samples = super()._samples(client)
+        return samples if samples <= self._most_samples else 0.0
+
+
 class ProvenRounds(SecureRounds):
     """Checks encrypted uploads with the key holder, and reveals their sum; see `SecureRounds`."""
 
@@ -81,6 +101,7 @@ class ProvenRounds(SecureRounds):
         assert isinstance(updates, ProvenUpdates)
         super().__init__(server, updates, settings.patience, most, False, accept)
         self._updates, self._local, self._holder = updates, settings.local, updates.proofs.key_holder
+        self.unit = _BoundedUnit(server, updates, mixes_rounds=False)
         self._keys_message: Message | None = None
         self._round_request = Request(-1, {})
         self._statements: dict[str, Statement] = {}  # of the round, by the name of the upload

@@ -12,6 +12,7 @@ from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.core.messages import Ragged
 from quorate.core.prng import Rand
+from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated.encrypted_proofs import key_holder
 from quorate.federated.encrypted_proofs.statements import plan_training
 from quorate.federated.encrypted_proofs.uploads import COMMITTED, ProvenUpdates
@@ -64,6 +65,13 @@ def test_a_forger_is_excluded_before_its_update_is_summed(tmp_path, attack, roun
 def test_rows_are_proven_to_be_those_committed_but_not_to_be_true(tmp_path):
     attack = {"attack": {"name": "label_flip"}, "adversary": {"ranks": [2], "knowledge": "own"}}
     assert not simulate(tmp_path, program={"rounds": 1}, **attack).get("excluded")
+
+
+def test_a_client_that_reports_far_too_many_rows_does_not_stop_the_others(tmp_path, monkeypatch):
+    facts = FederationSimulator.facts
+    monkeypatch.setattr(FederationSimulator, "facts", lambda self, n: {"samples": 1e9} if n == 2 else facts(self, n))
+    simulate(tmp_path, program={"rounds": 1})
+    assert {0, 1, 3} <= set(read_rounds(tmp_path)[0]["accepted"])
 
 
 def test_only_a_share_of_the_uploads_is_checked(tmp_path):
