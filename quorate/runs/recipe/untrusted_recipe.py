@@ -25,7 +25,7 @@ _PATHS = tuple(f"task.{key}" for key in ("file", "folder", "test_file", "test_fo
 
 
 def require_harmless(text: str) -> None:
-    """Refuse a recipe that names code, files or auditors of its own; resolving it would import the code.
+    """Refuse a recipe that names code, files or auditors of its own, or sends rows; resolving it would import code.
 
     Args:
         text: TOML.
@@ -44,6 +44,9 @@ def require_harmless(text: str) -> None:
     privacy = whole.get("privacy")
     if isinstance(privacy, Mapping) and privacy.get("auditors"):
         raise RunError("the recipe names `auditors` in [privacy], who could read this client's masked updates", _HINT)
+    protocol = privacy.get("secure_aggregation") if isinstance(privacy, Mapping) else None
+    if (protocol.get("name") if isinstance(protocol, Mapping) else protocol) == "encrypted_proofs":
+        raise RunError("the recipe has encrypted proofs, which send this client's rows to the server, encrypted", _HINT)
     task = whole.get("task", {})
     if not isinstance(task, Mapping):
         raise RunError("the recipe's [task] is not a table")

@@ -10,7 +10,7 @@ from quorate.runs.recipe.recipe import load
 from quorate.runs.recipe.untrusted_recipe import require_harmless
 from tests.commands import RECIPES
 
-READY = sorted((RECIPES / "federated").glob("*.toml"))
+READY = sorted(path for path in (RECIPES / "federated").glob("*.toml") if path.stem != "encrypted_proofs")
 PLAIN = {"task": {"name": "mnist", "folder": "mnist"}, "program": {"name": "fed_buff", "rounds": 3}}
 
 
@@ -67,3 +67,9 @@ def test_what_is_no_recipe_is_refused():
 def test_a_strangers_recipe_may_not_choose_an_auditor():
     with pytest.raises(RunError, match="names `auditors`"):
         require_harmless(tomli_w.dumps(PLAIN | {"privacy": {"auditors": [{"name": "lab", "key": "ab" * 32}]}}))
+
+
+@pytest.mark.parametrize("protocol", ["encrypted_proofs", {"name": "encrypted_proofs"}])
+def test_a_strangers_recipe_may_not_ask_for_encrypted_rows(protocol):
+    with pytest.raises(RunError, match="send this client's rows"):
+        require_harmless(tomli_w.dumps(PLAIN | {"privacy": {"secure_aggregation": protocol}}))
