@@ -113,6 +113,8 @@ def create(
         hostile: the ranks of Byzantine workers.
         federated: true for a federation.
         readers: what each party of a federation learns.
+        encryption_library: the library of homomorphic encryption, "seal" or "openfhe", which a resumed run keeps;
+            in the folder of a client, the one that it prefers.
         comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
         excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery.
         privacy_run: the run's name in the privacy ledger.
@@ -199,6 +201,8 @@ def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = Non
     facts = facts or read(folder)
     is_old = str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3."))
     recipe = replace(recipe, old_reading=True) if is_old else recipe
+    if "encryption_library" in facts:
+        recipe = replace(recipe, encryption_library=facts["encryption_library"])
     if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):
         return recipe
     from quorate.tasks.models.identity import BaseIdentity

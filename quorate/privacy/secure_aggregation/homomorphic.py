@@ -48,8 +48,8 @@ class Homomorphic:
         holders: number of clients that hold keys, n; None: 5, or all clients if there are fewer.
         threshold: t, holders that decrypt a sum, more than half of n; None: the smallest such number.
         python: name or path of a Python that has the package openfhe, which selects that library; None: look for one.
-        library: the library that encrypts, "seal" or "openfhe"; None: "seal", unless `python` is given or the server's
-            run began with Quorate 0.3 or before.
+        library: the library that encrypts, "seal" or "openfhe"; None: "seal", unless `python` is given, only OpenFHE
+            is installed, or the run began with OpenFHE.
     """
 
     holders: int | None = None
@@ -64,8 +64,21 @@ class Homomorphic:
 
     @property
     def uses_openfhe(self) -> bool:
-        """Whether these settings select OpenFHE. What a machine has installed never decides that."""
+        """Whether OpenFHE encrypts on this machine."""
+        return self._names_openfhe or self.falls_back
+
+    @property
+    def _names_openfhe(self) -> bool:
         return self.library == "openfhe" or self.python is not None
+
+    @property
+    def falls_back(self) -> bool:
+        """Whether OpenFHE is used because no library is named, and it is the only one that is installed."""
+        numbers = self._numbers(_HOLDERS)
+        if not self.follows_server or _is_installed(SealProtocol(*numbers)):
+            return False
+        openfhe = OpenFheProtocol(*numbers, None)
+        return openfhe.keys <= MOST_KEYS and _is_installed(openfhe)
 
     @property
     def follows_server(self) -> bool:
@@ -83,7 +96,7 @@ class Homomorphic:
             raise RecipeError(f"{n} key holders are more than {clients} clients", f"holders = {min(5, clients)}")
         if not n < 2 * t <= 2 * n:  # else two groups could decrypt different sums
             raise RecipeError(f"threshold = {t} is no majority of holders = {n}", f"threshold = {n // 2 + 1}")
-        if (keys := OpenFheProtocol(n, t, None).keys if self.uses_openfhe else n) > MOST_KEYS:
+        if (keys := OpenFheProtocol(n, t, None).keys if self._names_openfhe else n) > MOST_KEYS:
             raise RecipeError(
                 f"{t} of {n} key holders need {keys} keys, and {MOST_KEYS} are possible", f"holders = {min(7, clients)}"
             )
@@ -98,13 +111,7 @@ class Homomorphic:
         Raises:
             RunError: with the command that installs it.
         """
-        try:
-            self._select(_HOLDERS).require_installed()
-        except RunError as error:
-            if not self.follows_server:
-                raise
-            other = 'or, to use an installed OpenFHE, add library = "openfhe" to `secure_aggregation` in [privacy]'
-            raise RunError(error.problem, f"{error.hint}; {other}") from error
+        self._select(_HOLDERS).require_installed()
 
     def count_colluders(self, clients: int) -> int:
         """Return how many key holders can read an update if they give their secrets to the server."""
@@ -186,3 +193,11 @@ class Homomorphic:
     def recover(self, uploads: Sequence[Upload], words: Words, size: int) -> Steps[Words]:
         """Add encrypted updates one by one, and let the key holders decrypt their sum."""
         return self._select(size).recover(uploads, words, size)
+
+
+def _is_installed(protocol: SealProtocol | OpenFheProtocol) -> bool:
+    try:
+        protocol.require_installed()
+    except RunError:
+        return False
+    return True

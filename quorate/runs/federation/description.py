@@ -8,6 +8,7 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
 from quorate.runs.federation.deadlines import missed_deadline
 from quorate.runs.federation.encrypted_proofs import describe_proofs
+from quorate.runs.federation.encryption_library import describe_fallback
 from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
 from quorate.runs.federation.expected_privacy import expected_epsilon as expected_epsilon
 from quorate.runs.federation.noise_in_model import effects_of_noise
@@ -55,7 +56,7 @@ def expected(recipe: Recipe, training: Training) -> list[str]:
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
-    return found + collect_privacy_warnings(recipe, training)
+    return found + describe_fallback(recipe) + collect_privacy_warnings(recipe, training)
 
 
 def without_effect(recipe: Recipe) -> list[str]:

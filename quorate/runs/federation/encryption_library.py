@@ -1,19 +1,18 @@
 """How the server and the clients of a federation with homomorphic encryption come to use the same library.
 
-The server's recipe decides. Releases up to 0.3 know only OpenFHE, so their servers, and their runs when they are
-resumed, use it with a recipe that now selects SEAL. A client whose recipe names no library follows such a server, and
-logs that. A server that uses SEAL refuses clients that don't report that they have it.
+The server decides when a run begins, and the run keeps its library. If the recipe names none, that is SEAL; but it is
+OpenFHE for releases up to 0.3, and on a server that has no other. A client whose recipe names no library follows such
+a server, and logs that. A server that uses SEAL refuses clients that don't report that they have it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
-from quorate.core.errors import RunError
+from quorate.core.extras import install_command
 from quorate.core.log import Problem
 from quorate.core.registry import name_of
 from quorate.engines.grpc.client_runtime import ClientRuntime
@@ -27,8 +26,8 @@ if TYPE_CHECKING:
     from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
 
 _FOLLOWING = (
-    "the server encrypts with OpenFHE, as runs that began with quorate 0.3 do, and so does this client: one client that"
-    ' helps a lying server can then reveal updates; library = "seal" in all recipes prevents this'
+    "the server encrypts with OpenFHE, and so does this client: one client that helps a lying server can then reveal"
+    ' updates; library = "seal" in all recipes prevents this'
 )
 
 
@@ -40,6 +39,26 @@ def require_library(recipe: Recipe) -> None:
     """
     if (protocol := _find_protocol(recipe)) is not None:
         protocol.require_installed()
+
+
+def identify_library(recipe: Recipe) -> dict[str, str]:
+    """Return the entry of `run.json` that names the library; {} without homomorphic encryption."""
+    protocol = _find_protocol(recipe)
+    return {} if protocol is None else {"encryption_library": "openfhe" if protocol.uses_openfhe else "seal"}
+
+
+def describe_fallback(recipe: Recipe) -> list[str]:
+    """Return a warning if OpenFHE is used only because SEAL is not installed."""
+    protocol = _find_protocol(recipe)
+    if protocol is None or not protocol.falls_back:
+        return []
+    return [
+        Problem(
+            "homomorphic encryption uses OpenFHE, because SEAL (the package tenseal) is not installed. The model is the"
+            " same, but one client that helps a lying server can reveal updates. To keep OpenFHE, add"
+            f' library = "openfhe" to `secure_aggregation` in [privacy]. For SEAL, type: {install_command("he")}'
+        )
+    ]
 
 
 def describe_library(recipe: Recipe) -> dict[str, float]:
@@ -57,22 +76,17 @@ def add_library(runtime: ClientRuntime, recipe: Recipe, clients: Client, log: Ca
     protocol, privacy = _find_protocol(recipe), privacy_of(clients.uplink)
     if protocol is None or privacy is None:
         return runtime
-    if not protocol.follows_server:
-        protocol.require_installed()
-        return replace(runtime, facts={**runtime.facts, **describe_library(recipe)})
+    protocol.require_installed()
+    for warning in describe_fallback(recipe):
+        log(warning)
+    runtime = replace(runtime, facts={**runtime.facts, **describe_library(recipe)})
+    if protocol.uses_openfhe or not protocol.follows_server:
+        return runtime
     openfhe = replace(protocol, library="openfhe")
     earlier = replace(clients, uplink=replace(clients.uplink, privacy=replace(privacy, protocol=openfhe)))
-    runtime = replace(
+    return replace(
         runtime, other_limits=request_limits(earlier), on_other_limits=cache(lambda: log(Problem(_FOLLOWING)))
     )
-    try:
-        protocol.require_installed()
-    except RunError:
-        with suppress(RunError):
-            openfhe.require_installed()
-            return runtime  # only a server that uses OpenFHE admits this client
-        raise
-    return replace(runtime, facts={**runtime.facts, **describe_library(recipe)})
 
 
 def _find_protocol(recipe: Recipe) -> Homomorphic | None:

@@ -35,7 +35,7 @@ from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_of, require_common_scale
 from quorate.runs.federation.client import secrets_of
 from quorate.runs.federation.common_task import require_settled
-from quorate.runs.federation.encryption_library import add_library, require_library
+from quorate.runs.federation.encryption_library import add_library, describe_fallback, require_library
 from quorate.runs.federation.handshake import (
     configuration,
     log_to_stderr,
@@ -172,6 +172,8 @@ def serve(
     torch.set_num_threads(1)
     recipe = run_folder.as_begun(recipe, where)
     require_library(recipe)
+    for warning in describe_fallback(recipe):
+        log(warning)
     training = training_of(recipe, data)
     require_common_scale(training.task, recipe)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:

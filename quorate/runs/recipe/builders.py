@@ -268,13 +268,13 @@ def exchange_of(
     return Exchange(codec, aggregator, collective, sparse, adversary=adversary, privacy=protected)
 
 
-def select_openfhe(privacy: PrivacySettings) -> PrivacySettings:
-    """Return settings whose homomorphic encryption, if they have any, is that of version 0.3, whose keys are stored."""
+def select_library(privacy: PrivacySettings, library: str | None) -> PrivacySettings:
+    """Return settings whose homomorphic encryption, if they have any, uses the library of a stored run's keys."""
     given = privacy.secure_aggregation
     table = dict(given) if isinstance(given, Mapping) else {"name": given}
-    if table.get("name") != "homomorphic":
+    if library is None or table.get("name") != "homomorphic" or table.get("library") or table.get("python"):
         return privacy
-    return privacy.model_copy(update={"secure_aggregation": {"library": "openfhe"} | table})
+    return privacy.model_copy(update={"secure_aggregation": table | {"library": library}})
 
 
 def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:

@@ -116,6 +116,7 @@ class Recipe:
         base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
         old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then,
             whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
+        encryption_library: the library of homomorphic encryption with which a stored run began.
     """
 
     name: str
@@ -141,6 +142,7 @@ class Recipe:
     base_model: BaseIdentity | None = field(default=None, compare=False)
     self_check: SelfCheckSettings = field(default_factory=SelfCheckSettings)
     old_reading: bool = field(default=False, compare=False)
+    encryption_library: str | None = field(default=None, compare=False)
 
     def training(self, size: int, data: Path | None, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
         """Load the task, and partition its data among the ranks that train.
@@ -267,7 +269,7 @@ class Recipe:
         tables = self.tables
         if self.old_reading and tables["aggregator"]["name"] == "fltrust":
             tables = {**tables, "aggregator": {"count_own": True, **tables["aggregator"]}}
-        privacy = builders.select_openfhe(self.privacy) if self.old_reading else self.privacy
+        privacy = builders.select_library(self.privacy, "openfhe" if self.old_reading else self.encryption_library)
         return builders.exchange_of(tables, self.folder, self._adversary, privacy, self.cluster)
 
     @property

@@ -17,7 +17,7 @@ from quorate.core.torchrun import under_torchrun
 from quorate.federated.client_measures import asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator
 from quorate.runs.federation import description, live_table
-from quorate.runs.federation.encryption_library import require_library
+from quorate.runs.federation.encryption_library import identify_library, require_library
 from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
@@ -96,7 +96,7 @@ class Federated(Replicated):
         return live_table.rounds_table(rounds, program.get("cohort", 0), err_console, show, write)
 
     def facts(self, recipe: Recipe, size: int) -> dict[str, Any]:
-        return {"federated": True, "readers": readers(recipe, size)}
+        return {"federated": True, "readers": readers(recipe, size), **identify_library(recipe)}
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return how the model compares with those of clients alone, and who was excluded."""

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.privacy.homomorphic import bfv, seal
+from quorate.privacy.homomorphic import bfv, helper_process, seal
+from quorate.privacy.homomorphic.helper_process import _connect as find_python
 from quorate.runs import run_folder, workloads
 from quorate.runs.federation import client, encryption_library
 from quorate.runs.federation.server import run_server
@@ -49,7 +50,8 @@ def test_a_run_of_an_earlier_release_keeps_openfhe(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", ['"homomorphic"', '{name = "homomorphic", python = "no-such-python"}'])
-def test_check_run_and_server_name_the_missing_package(tmp_path, without_seal, protocol):
+def test_check_run_and_server_name_the_missing_package(tmp_path, monkeypatch, without_seal, protocol):
+    monkeypatch.setattr(helper_process, "_connect", lambda *others: find_python("no-such-python", 0))
     recipe = make_recipe(protocol)  # it can be read, as that of a stored run must
     for start in (
         lambda: workloads.of(recipe, 3).details(recipe, None),
@@ -59,6 +61,28 @@ def test_check_run_and_server_name_the_missing_package(tmp_path, without_seal, p
         with pytest.raises(RunError, match=r"^homomorphic encryption needs") as refused:
             start()
         assert "pip" in refused.value.hint
+
+
+@pytest.mark.integration
+def test_a_machine_that_has_only_openfhe_uses_it_and_says_so(tmp_path, openfhe, without_seal, without_reports):  # noqa: F811
+    log = []
+    simulate(make_recipe(), 3, tmp_path / "run", log=log.append)
+    assert sum("uses OpenFHE, because SEAL" in line for line in log) == 1
+    assert run_folder.read(tmp_path / "run")["encryption_library"] == "openfhe"
+    with pytest.raises(RunError, match="needs the package tenseal"):
+        encryption_library.require_library(make_recipe('{name = "homomorphic", library = "seal"}'))
+
+
+@pytest.mark.integration
+def test_a_run_that_began_with_seal_does_not_change_to_openfhe(tmp_path, without_seal):
+    recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "seal"})
+    with pytest.raises(RunError, match="needs the package tenseal"):
+        encryption_library.require_library(recipe)
+
+
+def test_a_run_that_began_with_openfhe_keeps_it_when_seal_is_installed(tmp_path):
+    recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"})
+    assert not encryption_library.describe_library(recipe)
 
 
 def train(folder, server_recipe):
