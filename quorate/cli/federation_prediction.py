@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ import typer
 
 from quorate.cli.federation_identity import Folder, require_installed
 from quorate.cli.options import Data, Json, Proxy, err_console
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.files import to_json
 from quorate.core.log import dated
 from quorate.serving.prediction_protocols import PredictionProtocol
@@ -108,7 +109,17 @@ def _given(inputs: Path | None, model: Path | None, data: Path | None) -> Offer 
         raise RunError("--inputs and --model belong to two participants", "give one of them")
     if inputs is not None:
         return prediction_files.read(inputs)[0]
-    return None if model is None else private_prediction.offer(final_model.load(model, data))
+    if model is None:
+        return None
+    final = final_model.load(model, data)
+    offer = private_prediction.offer(final)
+    if final.task.read_rows is not None:
+        text = (
+            "this run encodes and scales its data before the model gets them, and a prediction between machines does"
+            " not: the client's --inputs must be encoded in the same way, or its classes are wrong"
+        )
+        warnings.warn(QuorateWarning(text), stacklevel=1)
+    return offer
 
 
 @contextmanager

@@ -114,13 +114,17 @@ def predict(
         keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
         print(to_json({"measures": found.measures, **keys, "prediction": [sample.tolist() for sample in each]}))
     elif out is None and table is not None:
-        exact = prediction_files.to_csv(table)
-        print(shown := escape_controls(exact), end="")
-        if shown != exact:
-            err_console.print("control characters are shown as escape sequences; --out FILE.csv keeps them")
+        print_csv(prediction_files.to_csv(table))
     elif out is None:
         for sample in each:
             print(*sample.reshape(-1).tolist())
+
+
+def print_csv(text: str) -> None:
+    """Print a table of predictions, without control characters that a terminal would obey."""
+    print(shown := escape_controls(text), end="")
+    if shown != text:
+        err_console.print("control characters are shown as escape sequences; --out FILE.csv keeps them")
 
 
 @Command("Use the model", 3, "write the model to a file that other programs load")

@@ -8,10 +8,12 @@ from pathlib import Path
 from torch import Tensor
 
 from quorate.cli.options import err_console
+from quorate.cli.predict import print_csv
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RunError
 from quorate.core.extras import install_command
 from quorate.core.files import to_json
+from quorate.core.terminal import escape_controls
 from quorate.core.units import size
 from quorate.runs.final_model import Final
 from quorate.serving.prediction_protocols import PredictionProtocol
@@ -39,13 +41,22 @@ def private(
     from quorate.serving import prediction_files
     from quorate.serving.private import simulation as private_prediction
 
-    if out is not None:
+    private_prediction.require_test_data(final)
+    rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
+    for note in () if rows is None else rows.notes:
+        err_console.print(escape_controls(note), markup=False)
+    if out is not None and rows is not None and rows.is_table and out.suffix in prediction_files.TABLES:
+        prediction_files.require_room(out, len(rows.x))
+    elif out is not None:
         prediction_files.require_npz(out)
     machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.TWO_PARTY.ranks)
-    x, y = final_model.test_data(final) if inputs is None else prediction_files.read(inputs)
+    x, y = final_model.test_data(final) if rows is None else (rows.x, rows.y)
     plain = final_model.predictions(final, final_model.outputs(final, x))
     if plain.is_floating_point():
-        raise RunError("private prediction is for models that tell classes apart, and this one predicts numbers")
+        raise RunError(
+            "private prediction is for models that tell classes apart, and this one predicts numbers",
+            "a model with one output for each class, also for two classes, trained on integer labels",
+        )
     if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
         found = private_prediction.simulate_two_parties(final, x, machines)
     else:
@@ -58,12 +69,19 @@ def private(
     err_console.print(f"{text}, on {len(x)} samples; agreement with the model itself", markup=False)
     for line in found.summary():
         err_console.print(line, markup=False)
+    table = prediction_files.as_table(rows, list(found.classes)) if rows is not None and rows.is_table else None
     if out is not None:
-        prediction_files.write(out, None, found.classes)
+        if table is not None and out.suffix in prediction_files.TABLES:
+            prediction_files.write_table(out, table)
+        else:
+            prediction_files.write(out, None, found.classes)
         err_console.print(f"written: {out}", markup=False)
     if as_json:
         costs = {"private": found.facts(), "protocol": found.protocol.value}
-        print(to_json({"measures": measures, "prediction": found.classes.tolist(), **costs}))
+        keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
+        print(to_json({"measures": measures, **keys, "prediction": found.classes.tolist(), **costs}))
+    elif out is None and table is not None:
+        print_csv(prediction_files.to_csv(table))
     elif out is None:
         print(*found.classes.tolist(), sep="\n")
 

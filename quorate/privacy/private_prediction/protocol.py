@@ -54,7 +54,12 @@ def require_inputs(x: Tensor) -> None:
     """
     if not x.numel():
         raise DataError("there are no inputs to predict from")
-    largest = float(x.abs().max())
+    if not bool(x.isfinite().all()):
+        raise DataError(
+            f"an input is {float(x[~x.isfinite()][0]):g}, and private prediction takes only finite numbers",
+            "fill in missing values, or leave these inputs out",
+        )
+    largest = float(x.double().abs().max())
     if not largest < LIMIT:
         raise DataError(f"an input is {largest:g}, and private prediction takes numbers below {LIMIT:g}", "scale them")
 

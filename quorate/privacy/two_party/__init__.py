@@ -1,8 +1,9 @@
 """Private prediction between two parties: a client with inputs, and the owner of a model. Nobody else takes part.
 
 The client learns the class of each input, or that a value between two layers was out of range. The owner learns the
-number of inputs. Both know the kinds and sizes of the layers. This holds for semi-honest parties, which follow the
-protocol: one that deviates can falsify a class, and learn inputs or weights. No third party has audited this code.
+number of inputs, or that they don't suit the model. Both know the kinds and sizes of the layers. This holds for
+semi-honest parties, which follow the protocol: one that deviates can falsify a class, and learn inputs or weights. No
+third party has audited this code.
 
 The result is exactly that of the model in fixed-point arithmetic; it does not depend on the random numbers.
 

@@ -2,6 +2,9 @@
 
 A block of 128 bits is the last dimension, of length 2, of a uint64 array.
 
+All hashes of a session share one AES key, so an attacker can try each guess against all of them at once. After 2^n
+hashes, the security is about 128 - n bits, not 128: about 95 bits for a thousand images and MNIST's 2NN.
+
 Source: Guo, Katz, Wang and Yu, "Efficient and secure multiparty computation from fixed-key block ciphers", IEEE S&P
 2020, section 7.4 (TMMO).
 """

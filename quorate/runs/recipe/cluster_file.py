@@ -52,7 +52,7 @@ def load_cluster(path: Path, size: int) -> Cluster:
         described = {rank for node in cluster.node if getattr(node, key) is not None for rank in node.ranks}
         missing = [rank for rank in range(size) if rank not in described]
         if missing:
-            ranks = f"rank {missing[0]}" if len(missing) == 1 else f"{len(missing)} ranks, from rank {missing[0]} on,"
+            ranks = f"rank {missing[0]}" if len(missing) == 1 else f"{len(missing)} ranks, from rank {missing[0]} on"
             raise RecipeError(f"cluster file `{path}` has no `{key}` for {ranks}", f"{key} = {example}")
     return cluster
 

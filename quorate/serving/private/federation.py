@@ -53,6 +53,7 @@ _PURPOSES = {
     _TWO: {"private_prediction": sha256(b"two-party 1").hexdigest()},
 }
 """What participants must agree on, in place of a recipe's hashes."""
+_EXIT_SECONDS = 5.0  # for the thread of a failed prediction to end
 _AGAIN = "start the relay and all participants again"
 
 
@@ -179,8 +180,9 @@ async def participate(
     def missed(run: str) -> None:
         raise RunError("the prediction has ended without this process", _AGAIN)
 
+    client = RelayClient(identity, _PURPOSES[protocol], {}, work, settings, log, _AGAIN, missed)
     try:
-        await RelayClient(identity, _PURPOSES[protocol], {}, work, settings, log, _AGAIN, missed).run(give_up)
+        await client.run(give_up)
     except ClientRejected as error:
         if "private_prediction" not in error.problem:
             raise
@@ -190,6 +192,8 @@ async def participate(
         if refusals:
             raise refusals[0].reason from None
         raise
+    finally:
+        await client.wait_for_program(_EXIT_SECONDS)
     if outcomes[0].classes is not None:
         require_classes(outcomes[0].classes)  # only now, so that the owner does not learn of it
     return outcomes[0]

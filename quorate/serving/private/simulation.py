@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
 from quorate.core.cluster import Cluster
-from quorate.core.errors import DataError, RunError
+from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.units import size
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.privacy.private_prediction import layers
 from quorate.privacy.private_prediction.protocol import LIMIT, require_inputs
+from quorate.privacy.private_prediction.rounding import compute_rounded_outputs
 from quorate.privacy.two_party import plan as two_party_plan
 from quorate.privacy.two_party.protocol import require_classes
 from quorate.programs.private_prediction import two_parties
@@ -24,6 +26,7 @@ from quorate.serving.prediction_protocols import PredictionProtocol
 
 _NUMBERS = 1 << 20  # of the largest layer, computed together: they need some hundred MB
 _MOST = 1000
+_MOST_CHANGED = 0.01  # the share of test inputs whose class rounding may change
 _MOST_DEFAULT_BYTES = 100 * 10**9  # of a two-party simulation that was not asked for by name: about half an hour
 
 
@@ -154,11 +157,57 @@ def offer(final: Final) -> Offer:
     """Return a run's model as its owner offers it.
 
     Raises:
-        RunError: naming a layer that is not supported, or that computes too large numbers.
+        RunError: naming a layer that is not supported, or that computes too large numbers; or if the test data
+            are missing, or the protocols would change their classes.
     """
     layers.of(final.module, owner=False)
+    require_test_data(final)
     x, _ = next(iter(final.task.test.batches(_MOST)))
-    return Offer(final.module, tuple(x.shape[1:]), batch_size(final.module, x), float(x.abs().max()))
+    batch = batch_size(final.module, x)
+    require_same_classes(final.module, x, batch)
+    return Offer(final.module, tuple(x.shape[1:]), batch, float(x.abs().max()))
+
+
+def require_test_data(final: Final) -> None:
+    """Refuse a run whose test data are missing.
+
+    Raises:
+        RunError: naming the option for their folder.
+    """
+    if not len(final.task.test):
+        raise RunError(
+            f"private prediction first checks the model on its test data, and those of `{final.run}` are missing",
+            "--data FOLDER, with the files of the training",
+        )
+
+
+@torch.no_grad()
+def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
+    """Compare a model's classes with those of its layers in fixed-point numbers, which a client can't do.
+
+    Warns if a few differ.
+
+    Args:
+        x: The model's test inputs (n, ...).
+        batch: The number of inputs that are computed together.
+
+    Raises:
+        RunError: if more than one input, and more than 1 % of them, get another class.
+    """
+    changed, parts = 0, layers.of(model, owner=True)
+    for part in x.split(batch):
+        plain = model(part.clone())  # which may work in place
+        if plain.dim() != 2:
+            return  # the protocols refuse such a model
+        changed += int((compute_rounded_outputs(parts, part).argmax(1) != plain.argmax(1)).sum())
+    problem = (
+        f"private prediction changes the class of {changed} of {len(x)} test inputs: it rounds weights and values to"
+        " multiples of 0.000015, and runs no forward hooks"
+    )
+    if changed > max(1, _MOST_CHANGED * len(x)):
+        raise RunError(problem, "train with inputs scaled to about 1, so that the weights are not tiny; remove hooks")
+    if changed:
+        warnings.warn(QuorateWarning(problem), stacklevel=1)
 
 
 @torch.no_grad()

@@ -8,7 +8,8 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.cli import federation_prediction
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.runs import final_model
 from quorate.serving.private import simulation
 from quorate.serving.private.simulation import batch_size
@@ -96,6 +97,8 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
     np.save(tmp_path / "large.npy", np.full((1, 64), 1e4, dtype=np.float32))
     said = refusal(monkeypatch, capsys, "predict", run, tmp_path / "large.npy", "--private")
     assert said.startswith("an input is 10000, and private prediction takes numbers below 4096")
+    with pytest.raises(QuorateError, match="an input is nan, and private prediction takes only finite"):
+        simulation.simulate(final_model.load(run), torch.full((1, 64), torch.nan))
     assert "--private --cluster" in refusal(monkeypatch, capsys, "predict", run, "--cluster", "mixed")
     assert "--private --protocol" in refusal(monkeypatch, capsys, "predict", run, "--protocol", "two-party")
 
@@ -108,6 +111,42 @@ def test_values_out_of_range_are_refused_although_the_test_data_fit(run, simulat
     nn.init.constant_(first.weight, 1.0)
     with pytest.raises(QuorateError, match=r"below (4096|2048)"):
         simulate(final, torch.full((1, 64), 100.0))
+
+
+def test_a_model_whose_classes_would_change_is_refused():
+    model, x = nn.Linear(2, 2, bias=False), torch.tensor([[1000.0, 0.0], [0.0, 1000.0]])
+    model.weight.data = torch.eye(2)
+    simulation.require_same_classes(model, x, 8)
+    with model.register_forward_hook(lambda module, inputs, output: -output), pytest.raises(RunError, match="2 of 2"):
+        simulation.require_same_classes(model, x, 8)
+    model.weight.data *= 5e-6  # rounds to 0, so that the first class always wins
+    with pytest.warns(QuorateWarning, match="1 of 2 test inputs"):
+        simulation.require_same_classes(model, x, 8)
+    with pytest.raises(RunError, match="10 of 20 test inputs"):
+        simulation.require_same_classes(model, x.repeat(10, 1), 8)
+
+
+@pytest.mark.integration
+def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_is_warned(tmp_path, monkeypatch, capsys):
+    rows = [(f"row{i}", 5000 + i + 900 * (i % 2), ("low", "high")[i % 2]) for i in range(40)]
+    lines = ["id,size,kind", *(",".join(map(str, row)) for row in rows)]
+    (tmp_path / "t.csv").write_text("\n".join(lines))
+    (tmp_path / "r.toml").write_text(
+        'workers = 1\n[task]\nname = "table"\nfile = "t.csv"\ntarget = "kind"\nmodel = "linear"\n'
+        '[program]\nname = "synchronous_sgd"\nsteps = 10\nbatch = 16\n[optimizer]\nname = "sgd"\nlr = 1.0\n'
+    )
+    assert call(monkeypatch, "run", tmp_path / "r.toml", "--data", tmp_path, "--out", tmp_path / "run") == 0
+    capsys.readouterr()
+    words = ("predict", tmp_path / "run", tmp_path / "t.csv", "--private", "--data", tmp_path)
+    expected = ["id,prediction", *(f"{key},{kind}" for key, _, kind in rows)]
+    assert call(monkeypatch, *words) == 0
+    assert capsys.readouterr().out.split() == expected
+    assert call(monkeypatch, *words, "--protocol", "three-party", "--out", tmp_path / "p.csv") == 0
+    assert (tmp_path / "p.csv").read_text().split() == expected
+    with pytest.warns(QuorateWarning, match="must be encoded in the same way"):
+        federation_prediction._given(None, tmp_path / "run", tmp_path)
+    (tmp_path / "t.csv").rename(tmp_path / "new.csv")
+    assert "--data FOLDER" in refusal(monkeypatch, capsys, *words[:2], tmp_path / "new.csv", *words[3:])
 
 
 def test_a_layer_with_too_large_outputs_is_named():

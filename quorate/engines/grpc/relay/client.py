@@ -136,6 +136,11 @@ class RelayClient:
         """
         return await while_renewing(self._run(give_up), self._identity, self._settings, self._log)
 
+    async def wait_for_program(self, seconds: float) -> None:
+        """Wait up to `seconds` for the program to end: Python aborts if it exits while a thread is inside PyTorch."""
+        if self._result is not None:
+            await asyncio.wait([self._result], timeout=seconds)
+
     async def _run(self, give_up: float | None) -> dict[str, float | None]:
         attempt, self._last_contact = 0, time.monotonic()
         while True:
