@@ -97,15 +97,19 @@ class ProtectedUpdates:
 
     @cached_property
     def _buffers(self) -> Mapping[str, int]:
-        """How many last entries of each update are running statistics with a scale of their own, by name.
+        """How many last entries of each encoded update have the scale of running statistics, by name.
 
-        An update that is clipped is in a known range as a whole, and buffers that don't leave a client are 0.
+        An update that is clipped is in a known range as a whole, and buffers that don't leave a client are 0. A codec
+        that sends some entries only keeps their order, so the running statistics among them are still at the end.
         """
         keeps = self.training.task.buffers.name in ("local", "frozen")
         if keeps or self.settings.clip_norm is not None or not isinstance(self.algorithm, Averaging):
             return dict.fromkeys(self.templates, 0)
         layout = self.training.layout
-        return {name: self.algorithm.buffers(like, layout) for name, like in self.templates.items()}
+        return {
+            name: min(self.algorithm.buffers(like, layout), self._encoded[name][-1].numel())
+            for name, like in self.templates.items()
+        }
 
     @property
     def has_proofs(self) -> bool:
