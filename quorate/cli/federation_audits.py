@@ -24,7 +24,7 @@ def key(
     auditor: Annotated[bool, typer.Option("--auditor", help="Print the key of an auditor, not of a client.")] = False,
     home: Home = None,
 ) -> None:
-    """Print the public key of a client, for its auditor, or that of an auditor, for `auditors` in [privacy]."""
+    """Print the public key of a client, for its auditor, or that of an auditor, for `auditors` in the recipe."""
     require_installed()
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.privacy.secure_aggregation._vaults import identity
@@ -43,8 +43,8 @@ def audit(
     clients: Annotated[
         Path,
         typer.Option(
-            help="TOML file with a table [[client]] for each client: its `number`, its public `key`, and the folder"
-            " with the copy of its `data`.",
+            help="TOML file with an array of tables named `client`. Each has a client's `number`, its public `key`, and"
+            " the folder with the copy of its `data`.",
             show_default=False,
         ),
     ],

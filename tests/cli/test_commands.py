@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 import torch
+import typer
 from safetensors.torch import load_file
 
 import quorate
@@ -273,3 +274,13 @@ def test_a_comparison_is_not_written_over_a_recipe(refused, tmp_path, option):
     place = recipe if option == "--out" else recipe.with_suffix(".toml")
     assert refused("compare", recipe, option, place)
     assert recipe.read_text() == before
+
+
+@pytest.mark.integration
+def test_no_help_has_brackets_that_the_terminal_would_take_for_markup():
+    waiting = [typer.main.get_command(commands.application())]
+    while waiting:
+        command = waiting.pop()
+        waiting += getattr(command, "commands", {}).values()
+        texts = [command.help, *(getattr(each, "help", None) for each in command.params)]
+        assert [text for text in texts if text and re.search(r"\[[a-z#/@]", text)] == []
