@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.prng import Rand
+from quorate.core.log import Problem
+from quorate.core.prng import Rand, StepContext
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import InMemoryReply
 from quorate.federated.client import client_of
@@ -22,7 +23,7 @@ from quorate.federated.upload_audits import FORGED, UploadAudits
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
-from quorate.runs.federation.description import described
+from quorate.runs.federation.description import described, expected
 from quorate.runs.open_run import program_of
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task
@@ -108,6 +109,33 @@ def test_exclusions_never_lead_to_a_sum_below_the_minimum(tmp_path, protocol):
     with pytest.raises(RunError, match=r"does not confirm|minimum is 4|4 are needed"):
         simulate(tmp_path, recipe)
     assert read_rounds(tmp_path) == []
+
+
+def collect_notes(recipe):
+    return expected(recipe, Training(recipe.task(None), recipe.partition, SIZE, Rand(0)))
+
+
+@pytest.mark.parametrize("ratio", [0.001, 0.2, 0.6])  # the model has 43 entries, 9 of which are running statistics
+def test_a_message_may_have_fewer_entries_than_the_model_has_running_statistics(tmp_path, ratio):
+    codec = [{"name": "random_k", "ratio": ratio}]
+    recipe = make_recipe(codec=codec, privacy={"value_range": 1.0})  # the count of batches changes by more than that
+    secure, excluded = simulate(tmp_path / "secure", recipe)
+    plain, _ = simulate(tmp_path / "plain", make_recipe(False, codec=codec, program={"audits": 0}))
+    assert excluded == []
+    torch.testing.assert_close(secure, plain)
+    assert any("running statistics" in each for each in collect_notes(recipe))
+
+
+@pytest.mark.parametrize(
+    "name", ["alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum", "slow_drip", "ipm", "sign_flip"]
+)
+def test_a_warning_names_an_attack_that_leaves_the_updates_unchanged(name):
+    recipe, update = make_recipe(**attack(name)), torch.linspace(-1, 2, 8)
+    sent = recipe.adversary(SIZE).forged(
+        update.clone(), StepContext(0, FORGER, SIZE, Rand(0)), recipe.exchange.aggregator
+    )
+    warnings = [each for each in collect_notes(recipe) if isinstance(each, Problem) and name in each]
+    assert len(warnings) == torch.equal(sent, update)
 
 
 def scale_update(words):

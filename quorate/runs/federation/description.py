@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorate.core.log import Problem
 from quorate.core.registry import name_of
+from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
 from quorate.runs.federation.deadlines import missed_deadline
@@ -19,6 +20,8 @@ from quorate.training.training import Training
 
 _EXACT = ("fed_sgd", "local_only")
 """Algorithms that average no parameters which clients have trained by themselves."""
+_NEED_OTHERS = ("alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum", "slow_drip")
+"""Attacks that forge from the differences between updates, and so leave a single update as it is."""
 
 
 def described(recipe: Recipe, about: str) -> list[tuple[str, str]]:
@@ -56,7 +59,34 @@ def expected(recipe: Recipe, training: Training) -> list[str]:
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
+    found += _describe_encoded_statistics(recipe, training) + _describe_idle_attack(recipe)
     return found + describe_fallback(recipe) + collect_privacy_warnings(recipe, training)
+
+
+def _describe_encoded_statistics(recipe: Recipe, training: Training) -> list[str]:
+    """Return a sentence if the clients' codec also changes the model's running statistics."""
+    is_sent = training.layout.buffers and training.task.buffers.name not in ("local", "frozen")
+    if not is_sent or isinstance(recipe.exchange.codec, Identity):
+        return []
+    return [
+        "in a federation, [[codec]] also compresses the changes of running statistics, such as BatchNorm's; if it"
+        " enlarges them, a variance can become negative and the test loss NaN: then use GroupNorm, or no [[codec]]"
+    ]
+
+
+def _describe_idle_attack(recipe: Recipe) -> list[str]:
+    """Return a warning if the attackers send honest updates, so that a defence would seem to miss or withstand them."""
+    exchange = recipe.exchange
+    if exchange.adversary is None or exchange.injects_at_aggregation:
+        return []
+    if (name := recipe.tables["attack"]["name"]) not in _NEED_OTHERS:
+        return []
+    return [
+        Problem(
+            f'the attack `{name}` needs the updates of other clients, so with `knowledge = "own"` its clients send'
+            " honest updates; an attack such as `sign_flip` or `label_flip` needs no others"
+        )
+    ]
 
 
 def without_effect(recipe: Recipe) -> list[str]:
