@@ -244,7 +244,10 @@ def set_up(
             if not lost:
                 return announcement
         candidates = [each for each in candidates if each not in lost]
-    raise NotRecoverable(f"encryption needs {holders} key holders, and {len(candidates)} clients are left")
+    raise NotRecoverable(
+        f"encryption needs {holders} key holders, and {len(candidates)} clients are left",
+        "start more clients, or begin a new run with fewer `holders` in `secure_aggregation` of [privacy]",
+    )
 
 
 def collect_joint_key(

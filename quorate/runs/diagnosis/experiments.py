@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import preserved
 from quorate.core.jsonl import read_lines
+from quorate.federated.round_settings import DAY
 from quorate.runs import run_folder
 from quorate.runs.diagnosis.evidence import Evidence
 from quorate.runs.diagnosis.suspects import Change, Suspect, list_suspects, set_value
@@ -35,6 +36,7 @@ from quorate.training.training import Training
 UNCHANGED = Change("no change")
 _PER_LAYER = 3e6  # multiplications that take as long as Python's overhead for one layer in one batch
 _PER_PROVEN_STEP = 2e9  # the same, for encrypting and checking a local step of encrypted proofs
+_PER_ENCRYPTION, _PER_ENCRYPTED = 2e8, 5e4  # the same, for encrypting an update, and for each of its entries
 _TESTED, _BLOCKS = 4000, 10  # test samples, and the blocks of them whose differences give a standard error
 _ERRORS = 2.5  # standard errors of a clear difference
 _LEAST_GAIN = 0.1  # in skill
@@ -84,8 +86,7 @@ class Experiments:
             rounds = read_lines(evidence.where / "metrics.jsonl")[-1]["step"]
             recipe = set_value(recipe, "program", "rounds", rounds).recipe or recipe
         self.recipe = recipe
-        privacy = recipe.privacy.secure_aggregation
-        self._has_proofs = (privacy.get("name") if isinstance(privacy, dict) else privacy) == "encrypted_proofs"
+        self._has_proofs = _name_protocol(recipe) == "encrypted_proofs"
         self.suspects = [each for each in list_suspects(recipe, self._training) if each.changes]
         self.done: list[dict[str, Any]] = []
         """The `experiments` of the diagnosis."""
@@ -138,7 +139,13 @@ class Experiments:
         """Return the approximate number of multiplications of one experiment."""
         batches, samples = self._count_gradients(change.recipe or self.recipe)
         per_batch = self._per_batch + (_PER_PROVEN_STEP if self._has_proofs else 0)
-        return batches * per_batch + (samples + sum(map(len, self._blocks)) / 3) * self._per_sample
+        cost = batches * per_batch + (samples + sum(map(len, self._blocks)) / 3) * self._per_sample
+        recipe = _without_encryption(change.recipe or self.recipe)
+        if _name_protocol(recipe) == "homomorphic":
+            program = recipe.tables["program"]
+            updates = program.get("rounds", 1) * (program.get("cohort") or program.get("buffer") or 1)
+            cost += updates * (_PER_ENCRYPTION + _PER_ENCRYPTED * self._training.layout.numel)
+        return cost
 
     def count_total_cost(self) -> float:
         """Return the multiplications of all experiments, with two sizes of each change and the second seed."""
@@ -249,6 +256,26 @@ class Experiments:
             return training, play(recipe, size, training, recorder=IntervalRecorder(recipe.record))[0]
 
 
+def _name_protocol(recipe: Recipe) -> object:
+    given = recipe.privacy.secure_aggregation
+    return given.get("name") if isinstance(given, Mapping) else given
+
+
+def _without_encryption(recipe: Recipe) -> Recipe:
+    """Return a recipe with masks in place of homomorphic encryption, if that gives the same model.
+
+    It does unless failures, or the time that messages take, decide which updates are in a sum.
+    """
+    program = recipe.tables["program"]
+    if _name_protocol(recipe) != "homomorphic" or program["name"] != "federated":
+        return recipe
+    if program["over_selection"] or program["deadline"] < DAY:
+        return recipe
+    if recipe.cluster.event or recipe.availability is not None:
+        return recipe
+    return replace(recipe, privacy=recipe.privacy.model_copy(update={"secure_aggregation": True}))
+
+
 def _play_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
     """Simulate a federation, whose noise is charged to a temporary ledger, and return its parameters (d,)."""
     from quorate.engines.local_training.trainer import CohortTrainer
@@ -256,6 +283,7 @@ def _play_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
     from quorate.runs.federation.simulation import exchange_of, simulator_of
     from quorate.runs.privacy_ledger import with_trial_budget
 
+    recipe = _without_encryption(recipe)
     recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"ledger": None, "max_epsilon": None}))
     with ExitStack() as stack:
         exchange = exchange_of(recipe, size, training)

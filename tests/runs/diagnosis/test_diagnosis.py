@@ -4,11 +4,14 @@ import json
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from sklearn.metrics import roc_auc_score
 
 from quorate.cli.diagnose import diagnose as diagnose_command
 from quorate.core.errors import QuorateError, RunError
+from quorate.privacy.homomorphic import bfv
 from quorate.runs import final_model, run_folder
+from quorate.runs.diagnosis import experiments
 from tests.runs.diagnosis.world import diagnosed
 
 pytestmark = pytest.mark.integration
@@ -35,6 +38,18 @@ def test_the_one_change_that_helps_is_named(changes, cause, tmp_path, monkeypatc
     found = diagnosed(tmp_path, monkeypatch, **changes)
     assert found["cause"] == cause, found["why"]
     assert {each["seed"] for each in found["experiments"] if each["change"] == found["hint"]} == {0, 1}
+
+
+@pytest.mark.parametrize(("deadline", "encrypts"), [({}, False), ({"deadline": 60}, True)])
+def test_experiments_encrypt_only_if_the_time_of_messages_matters(deadline, encrypts, tmp_path, monkeypatch):
+    program, privacy = {"name": "federated", "rounds": 1, "batch": 80} | deadline, {"secure_aggregation": "homomorphic"}
+    diagnosed(tmp_path, monkeypatch, workers=3, program=program, privacy=privacy, diagnosis={"trials": 0})
+    recipe, encrypted = run_folder.recipe_of(tmp_path / "run"), []
+    monkeypatch.setattr(bfv, "encrypt", lambda *given, real=bfv.encrypt: encrypted.append(1) or real(*given))
+    parameters = experiments._play_federation(recipe, 3, recipe.training(3, None))
+    stored = load_file(tmp_path / "run" / "parameters.safetensors")
+    assert torch.equal(parameters.sort().values, torch.cat([each.flatten() for each in stored.values()]).sort().values)
+    assert bool(encrypted) == encrypts
 
 
 def test_no_cause_is_named_if_nothing_helps(tmp_path, monkeypatch):
