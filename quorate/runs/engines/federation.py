@@ -25,9 +25,13 @@ class Federation(Engine):
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
         """Load the task as the server does; each client loads its own shard."""
         _require_installed()
+        from quorate.runs.federation.encryption_library import describe_fallback, require_library
         from quorate.runs.federation.handshake import require_federated, training_of
 
         require_federated(recipe)
+        require_library(recipe)
+        for warning in describe_fallback(recipe):
+            log(warning)
         with readable():
             training = training_of(recipe, data)
         recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)

@@ -8,7 +8,7 @@ import pytest
 from quorate.core.errors import QuorateError, RunError
 from quorate.privacy.homomorphic import bfv, helper_process, seal
 from quorate.privacy.homomorphic.helper_process import _connect as find_python
-from quorate.runs import run_folder, workloads
+from quorate.runs import engines, run_folder, workloads
 from quorate.runs.federation import client, encryption_library
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import parse
@@ -69,6 +69,8 @@ def test_a_machine_that_has_only_openfhe_uses_it_and_says_so(tmp_path, openfhe, 
     simulate(make_recipe(), 3, tmp_path / "run", log=log.append)
     assert sum("uses OpenFHE, because SEAL" in line for line in log) == 1
     assert run_folder.read(tmp_path / "run")["encryption_library"] == "openfhe"
+    engines.of("federation").prepare(make_recipe(), 3, None, log.append)
+    assert sum("uses OpenFHE, because SEAL" in line for line in log) == 2
     with pytest.raises(RunError, match="needs the package tenseal"):
         encryption_library.require_library(make_recipe('{name = "homomorphic", library = "seal"}'))
 
