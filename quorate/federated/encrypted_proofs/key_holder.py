@@ -126,7 +126,7 @@ def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
     if len({each.client for each in receipts}) < max(own.minimum, len(receipts)):
         raise Refused(f"a sum needs one upload of each of at least {own.minimum} clients (`min_clients`)")
     if len({(each.round, each.model) for each in receipts}) > 1:
-        raise Refused("the uploads of a sum must be trained in one round, from one model")
+        raise Refused("the uploads of a sum must be trained in one round, from one model, with one scale")
     if [each.seconds for each in receipts] != [compute_digest(each) for each in seconds]:
         raise Refused("the ciphertexts of the sum are not those that the clients have signed")
     round, names = receipts[0].round, sorted(each.name for each in receipts)

@@ -27,7 +27,7 @@ class Receipt:
         rows: The number of its committed rows.
         weight: The factor of its update in the sum.
         keys: The digest of the public keys, which are new in each run.
-        model: The digest of the parameters from which it has trained.
+        model: The digest of the parameters from which it has trained, the unit of weights and the learning rate.
         statement: The digest of the training that it proves.
         table: The digest of the encrypted rows in this upload; only the first upload holds any.
         proof: The digest of the encrypted update and intermediate values.

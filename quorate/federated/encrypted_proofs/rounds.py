@@ -20,12 +20,19 @@ from torch import Tensor
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.core.messages import Message, Ragged
 from quorate.federated import NoClientsLeft, Reply, Request, Server
+from quorate.federated.client import uplink_context
 from quorate.federated.encrypted_proofs import FORGED
 from quorate.federated.encrypted_proofs.key_holder import KEYS, Verdict
 from quorate.federated.encrypted_proofs.receipts import Receipt, compute_digest, read_receipt, to_bytes, to_tensor
 from quorate.federated.encrypted_proofs.statements import LEAST_WEIGHT, digest_statement, require_size, view_round
-from quorate.federated.encrypted_proofs.uploads import COMMITTED, MOST_QUERIES, ProvenUpdates, digest_upload
-from quorate.federated.protected_updates import NAME, WEIGHT, ProtectedUpdates, Revealed
+from quorate.federated.encrypted_proofs.uploads import (
+    COMMITTED,
+    MOST_QUERIES,
+    ProvenUpdates,
+    digest_model,
+    digest_upload,
+)
+from quorate.federated.protected_updates import NAME, UNIT, WEIGHT, ProtectedUpdates, Revealed
 from quorate.federated.round_settings import RoundSettings
 from quorate.federated.secure_rounds import SecureRounds
 from quorate.federated.weight_unit import WeightUnit
@@ -140,7 +147,8 @@ class ProvenRounds(SecureRounds):
             expected = reply.client, reply.round, reply.numbers["samples"], reply.numbers[WEIGHT]
             if (receipt.client, receipt.round, receipt.rows, receipt.weight) != expected:
                 return "its receipt names another client, round, number of rows or weight than its reply"
-            digests = compute_digest(self._keys_message[0]), compute_digest(self._parameters)
+            numbers = {**self._round_request.numbers, UNIT: self.unit.fix(reply.round)}
+            digests = compute_digest(self._keys_message[0]), digest_model(replace(self._round_request, numbers=numbers))
             if (receipt.keys, receipt.model) != digests:
                 return "its receipt names other keys or parameters than its request"
             if (receipt.table, receipt.proof, receipt.seconds) != digest_upload(update, witness, rows):
@@ -224,9 +232,9 @@ class ProvenRounds(SecureRounds):
         except DataError as error:
             raise NotRecoverable(f"the sum can't be decoded: {error.problem}", "share = 1.0") from error
         weight = sum(counts)
-        return Revealed(
-            {"update": (total / -weight).to(like.dtype)}, float(loss) / weight, math.nan, counts, weight, {}
-        )
+        at = uplink_context(self._updates.training, self._server.size, "update", replies[0].client, round)
+        mean = self._updates.uplink.decode(((total / -weight).to(like.dtype),), like, at)
+        return Revealed({"update": mean}, float(loss) / weight, math.nan, counts, weight, {})
 
     @property
     def _parameters(self) -> Tensor:

@@ -15,10 +15,10 @@ from quorate.privacy.encrypted_proofs.network import Network
 from quorate.privacy.encrypted_proofs.statement import Statement, count_row_ciphertexts
 from quorate.training.training import Training
 
-MOST_CIPHERTEXTS = 256
+MOST_CIPHERTEXTS = 512
 """The largest number of ciphertexts of a client's rows, and of an update with its intermediate values."""
 LEAST_WEIGHT = 2.0**-12
-"""The smallest weight of an update in a sum. The rounding errors of a lighter one could make an honest check fail."""
+"""The smallest weight of an update in a sum. Rounding, and the tolerance of its check, grow as it gets lighter."""
 
 
 def plan_training(algorithm: Algorithm, local: Local, parameters: Tensor) -> LocalWork:

@@ -31,7 +31,7 @@ from quorate.federated.encrypted_proofs.statements import (
 )
 from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import Local, train
-from quorate.federated.protected_updates import NAME, WEIGHT, ProtectedUpdates
+from quorate.federated.protected_updates import NAME, UNIT, WEIGHT, ProtectedUpdates
 from quorate.privacy.encrypted_proofs.ckks import CIPHERTEXT, PUBLIC_KEYS, count_blocks
 from quorate.privacy.encrypted_proofs.key_holder import make_empty_query
 from quorate.privacy.encrypted_proofs.network import Network, describe_network
@@ -130,7 +130,7 @@ class ProvenUpdates(ProtectedUpdates):
         if weight < LEAST_WEIGHT:
             raise Refused(
                 f"this client has {local.samples} rows, less than 1/{1 / LEAST_WEIGHT:g} of the unit of the sum, which"
-                " follows the largest client: its proof would not be precise enough",
+                " follows the largest client: its update would not be precise enough",
                 "leave out such clients by `require = {samples = ...}` in [program]",
             )
         statement = self.make_statement(local, parameters, weight)
@@ -143,7 +143,7 @@ class ProvenUpdates(ProtectedUpdates):
             honest = parameters - train(self.training.gradient, local.layout, work).parameters
             if not torch.allclose(materialized(update), honest, rtol=0, atol=_ROUNDING):
                 witness = replace(witness, update=-materialized(update).double())
-        elif not (witness.update + materialized(update)).abs().max() <= _DEVIATION:
+        elif not witness.is_near_kink and not (witness.update + materialized(update)).abs().max() <= _DEVIATION:
             raise RunError(
                 f"the update that encrypted proofs compute differs from PyTorch's by more than {_DEVIATION:g}: model or"
                 " loss do more than the proof describes, or the training is unstable",
@@ -154,7 +154,7 @@ class ProvenUpdates(ProtectedUpdates):
         rows = torch.empty(0, *CIPHERTEXT, dtype=torch.int64) if is_committed else encrypt_rows(table, keys)
         self._count_upload(own)
         digests = (
-            compute_digest(parameters),
+            digest_model(request),
             digest_statement(statement),
             *digest_upload(proof.update, proof.witness, rows),
         )
@@ -187,6 +187,16 @@ class ProvenUpdates(ProtectedUpdates):
         else:
             raise Refused(f"encrypted proofs have no request of the kind `{request.kind}`")
         return InMemoryReply(own.number, request.round, messages, numbers, request.kind)
+
+
+def digest_model(request: Request) -> bytes:
+    """Return the field `model` of a receipt, which all uploads of a sum must share.
+
+    With another unit of weights or factor of the learning rate for each client, a server could make all updates of a
+    sum but one vanish.
+    """
+    numbers = torch.tensor([request.numbers[UNIT], request.numbers.get("factor", 1.0)], dtype=torch.float64)
+    return compute_digest(request.tensors["parameters"][0], numbers)
 
 
 def digest_upload(update: Tensor, witness: Tensor, rows: Tensor) -> tuple[bytes, bytes, bytes]:

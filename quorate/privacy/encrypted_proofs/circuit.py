@@ -19,6 +19,7 @@ from quorate.privacy.encrypted_proofs.ckks import SCALE, SLOTS, count_blocks
 MAX_LOGIT = 800.0
 """Up to this absolute value of its argument, `Circuit.sigmoid` is within 1e-6 of the sigmoid."""
 _DOUBLINGS = 5
+_KINK = 1e-5
 
 
 class Product(NamedTuple):
@@ -61,6 +62,7 @@ class Circuit:
         table_products: The variables of all multiplications with the whole table.
         total: The random linear combination of all equations so far.
         largest_logit: The largest absolute argument of `sigmoid`.
+        is_near_kink: Whether an argument of `relu` was not 0, but within the rounding errors of float32 of it.
     """
 
     def __init__(self, table: Tensor, draw: Callable[[tuple[int, ...]], Tensor], has_values: bool) -> None:
@@ -70,7 +72,7 @@ class Circuit:
         self.products: list[Product] = []
         self.table_products: list[TableProduct] = []
         self.total = torch.zeros((), dtype=torch.float64)
-        self.largest_logit = 0.0
+        self.largest_logit, self.is_near_kink = 0.0, False
         self.require_zero(self.columns[:, self._rows :])
 
     def make_variable(self, value: Tensor) -> Tensor:
@@ -152,6 +154,7 @@ class Circuit:
 
     def relu(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return ReLU and its derivative: a bit b such that 2 b x - x, the absolute value, is not negative."""
+        self.is_near_kink |= bool(((x != 0) & (x.abs() < _KINK)).any())
         bit, copy, output = self._allocate((x > 0).double(), x)
         self.require_zero(copy - x)
         self.require_zero(self.multiply(bit, bit) - bit)

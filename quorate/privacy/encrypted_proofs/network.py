@@ -104,8 +104,8 @@ class Network:
         if self.loss != "squared" and (wrong := targets[:, 0].abs() != 1).any():
             first, second = ((sign - self.target_shift) / self.target_scale for sign in (-1, 1))
             raise DataError(
-                f"encrypted proofs need the labels {first:g} and {second:g}, but a row has {float(y[wrong][0]):g}",
-                "use labels of two classes, without smoothing or ignored rows",
+                f"encrypted proofs need the labels {first:g} and {second:g}, but a row has another one",
+                f"it has {float(y[wrong][0]):g}: use labels of two classes, without smoothing or ignored rows",
             )
         return torch.cat([x.double().reshape(len(x), -1), targets], 1)
 

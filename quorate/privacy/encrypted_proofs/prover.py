@@ -1,4 +1,7 @@
-"""The client's side of encrypted proofs: it encrypts its rows once, and its update with a witness in each round."""
+"""The client's side of encrypted proofs: it encrypts its rows once, and its update with a witness in each round.
+
+A client tells its server the problem of an error, but not the hint. So only hints hold values that depend on the rows.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +47,15 @@ class Witness:
         left: The left factors of all multiplications.
         right: Their right factors.
         table_factors: The values by which the whole table is multiplied.
+        is_near_kink: Whether an input of ReLU or of the hinge was so close to 0 that a training in float32 may have
+            used the other derivative.
     """
 
     update: Tensor
     left: Tensor
     right: Tensor
     table_factors: Tensor
+    is_near_kink: bool = False
 
 
 def require_table(table: Tensor) -> None:
@@ -60,9 +66,8 @@ def require_table(table: Tensor) -> None:
     """
     if not (size := float(table.square().mean().sqrt())) <= MAX_TABLE_RMS:
         raise DataError(
-            f"encrypted proofs need rows whose entries have a root mean square of at most {MAX_TABLE_RMS:g}, but these"
-            f" have {size:.3g}",
-            "standardise the columns and the target, as the task `table` does",
+            f"encrypted proofs need rows whose entries have a root mean square of at most {MAX_TABLE_RMS:g}",
+            f"these have {size:.3g}: standardise the columns and the target, as the task `table` does",
         )
 
 
@@ -91,18 +96,19 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
         circuit.total.backward()
     if not (largest := float(update.abs().max())) <= statement.value_range:
         raise DataError(
-            f"an entry of the update is {largest:.3g}, but `value_range` is {statement.value_range:g}",
-            "lower the learning rate, or raise `value_range` in [privacy]",
+            f"an entry of the update is too large: `value_range` is {statement.value_range:g}",
+            f"it is {largest:.3g}: lower the learning rate, or raise `value_range` in [privacy]",
         )
     if circuit.largest_logit > MAX_LOGIT:
         raise DataError(
-            f"encrypted proofs support logits up to {MAX_LOGIT:g}, but one is {circuit.largest_logit:.3g}", _SCALE_HINT
+            f"encrypted proofs support logits up to {MAX_LOGIT:g}", f"one is {circuit.largest_logit:.3g}: {_SCALE_HINT}"
         )
     of_empty_slots = NOISE * math.sqrt(2 * SLOTS * sum(statement.counts))
     if not _MARGIN * math.hypot(_estimate_noise(circuit), of_empty_slots) <= compute_tolerance(statement):
         raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
     left, right = _collect_factors(circuit)
-    return Witness(update, left, right, flatten_all([each.factor for each in circuit.table_products]))
+    table_factors = flatten_all([each.factor for each in circuit.table_products])
+    return Witness(update, left, right, table_factors, circuit.is_near_kink)
 
 
 def encrypt_proof(statement: Statement, witness: Witness, loss: float, public_keys: Tensor) -> Proof:

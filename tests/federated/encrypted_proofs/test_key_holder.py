@@ -12,6 +12,7 @@ from quorate.core.messages import Ragged
 from quorate.federated.encrypted_proofs import key_holder
 from quorate.federated.encrypted_proofs.key_holder import Verdict
 from quorate.federated.encrypted_proofs.receipts import read_receipt
+from quorate.privacy.encrypted_proofs.ckks import compute_constant_coefficient, load_context
 from quorate.privacy.encrypted_proofs.key_holder import make_empty_query
 from quorate.privacy.secure_aggregation import Refused
 from tests.federated.encrypted_proofs.federation import Clients
@@ -62,7 +63,31 @@ def test_a_client_that_helps_the_server_gets_no_more_answers_than_others(clients
     assert verdicts == [Verdict.PASSED, Verdict.PASSED, Verdict.TOO_MANY]
 
 
-def test_only_sums_of_enough_signed_uploads_of_one_round_are_opened_and_each_upload_once(clients, answers):
+def test_a_clients_ciphertext_that_is_sent_as_a_check_yields_one_bit_once(clients):
+    receipt, _, _, rows = clients.upload(1)
+    row = rows[0, :, :2]  # the same plaintext modulo two primes, as in a query
+    mean, primes = compute_constant_coefficient(row[0]), load_context().primes[:2]
+    nothing = torch.zeros_like(row[1])
+    nothing[:, 0] = 1  # SEAL refuses a polynomial of zeros
+
+    def ask(limit):
+        query = make_empty_query(62)._replace(
+            polynomials=torch.stack([row[1], nothing, nothing]),
+            offset=torch.tensor([mean % prime for prime in primes]),
+            limit=torch.tensor([limit], dtype=torch.float64),
+            sizes=rows[:1, :, :1].expand(2, -1, -1, -1),
+        )
+        return clients.ask(0, "verdicts", {"queries": Ragged(each[None] for each in (receipt, *query))})
+
+    for reply in map(ask, (0.0, 2.0**60, float("inf"))):
+        assert {name: [each.tolist() for each in message] for name, message in reply.messages.items()} == {
+            "verdicts": [[Verdict.FORGED]]
+        }
+        assert reply.numbers == {"samples": 0.0, "steps": 0.0, "loss": 0.0, "verdicts": 1}
+
+
+def test_only_sums_of_enough_signed_uploads_of_one_round_are_opened_and_each_upload_once(answers):
+    clients = Clients()
     a, b, c, d = (clients.upload(client) for client in range(4))
     later, other_model = clients.upload(2, round=1), clients.upload(1, parameters=torch.zeros(62))
     answers.append(False)
@@ -72,6 +97,7 @@ def test_only_sums_of_enough_signed_uploads_of_one_round_are_opened_and_each_upl
         ([a, b, b], "one upload of each"),
         ([a, b, later], "in one round"),
         ([a, other_model, c], "from one model"),
+        ([a, clients.upload(1, unit=2.0**18), c], "with one scale"),
         ([a, b, (c[0], c[3])], "not those that the clients have signed"),
         ([a, b, forged], "failed its check"),
     ]:

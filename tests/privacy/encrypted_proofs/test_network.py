@@ -81,5 +81,5 @@ def test_other_models_and_losses_are_refused_with_a_pointer_to_audits(task):
 
 
 def test_a_label_of_a_third_class_is_refused():
-    with pytest.raises(DataError, match="the labels 0 and 1, but a row has 2"):
+    with pytest.raises(DataError, match="the labels 0 and 1, but a row has another"):
         Network(1, "logistic", target_scale=2.0, target_shift=-1.0).encode_rows(torch.ones(2, 1), torch.tensor([1, 2]))

@@ -101,8 +101,18 @@ def test_an_honest_proof_passes_and_one_of_a_changed_cell_fails(keys, model, los
 def test_an_honest_client_sends_nothing_that_might_fail(changes, factor, message):
     statement = Statement(Network(2, "logistic"), torch.zeros(3), 4, [torch.arange(4)], [0.1], 1.0, 16.0)
     table = torch.tensor([[factor, factor, 1.0]] * 4, dtype=torch.float64)
-    with pytest.raises(DataError, match=message):
+    with pytest.raises(DataError, match=message) as error:
         compute_witness(replace(statement, **changes), table)
+    with pytest.raises(DataError) as other:
+        compute_witness(replace(statement, **changes), table * torch.tensor([1.5, 1.5, 1.0]))
+    assert error.value.problem == other.value.problem  # which the server reads
+
+
+@pytest.mark.parametrize(("bias", "is_near"), [(0.0, False), (1e-7, True), (0.1, False)])
+def test_an_input_at_the_kink_of_relu_is_reported(bias, is_near):
+    network = Network(1, "squared", hidden=1, biases=(True, False))
+    statement = Statement(network, torch.tensor([1.0, bias, 1.0]), 1, [torch.arange(1)], [0.1], 1.0, 16.0)
+    assert compute_witness(statement, torch.tensor([[0.0, 1.0]], dtype=torch.float64)).is_near_kink == is_near
 
 
 @pytest.mark.integration

@@ -21,7 +21,7 @@ def load(**changes):
     ("changes", "why"),
     [
         ({"task": {"name": "digits"}}, "10 outputs"),
-        ({"task": {"hidden": 2000}}, "ciphertexts, and 256 are possible"),
+        ({"task": {"hidden": 2000}}, "ciphertexts, and 512 are possible"),
         ({"early_stopping": {"metric": "accuracy"}}, "early stopping"),
     ],
 )
