@@ -33,10 +33,11 @@ def check(
     from quorate.runs.recipe.summary import collective_name, essential, summary
 
     chosen = runs.load_recipe(recipe, None, workers, cluster)
+    notes = []
     if proof:
         from quorate.cli.proof_arguments import require_provable
 
-        require_provable(chosen, data)
+        notes = require_provable(chosen, data)
     found = workloads.of(chosen, chosen.workers).details(chosen, data)
     lines = [*summary(chosen), *found.lines]
     lines[2:2] = forecast.summary(chosen, data)  # after the program and the workers
@@ -45,7 +46,7 @@ def check(
         table.add_row(label, text)
     out_console.print(f"{recipe}: ok", markup=False)
     out_console.print(table)
-    for hint in found.hints:
+    for hint in (*found.hints, *notes):
         out_console.print(hint, markup=False)
     for each in found.tables if details else ():
         out_console.print(each)

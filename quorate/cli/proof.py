@@ -102,7 +102,11 @@ def record(
         raise RecipeError("--simulate and --workers exclude each other", "give one of them")
     signer, chosen = keys.load(key), run.load_recipe(recipe, None, workers if workers is not None else simulate)
     disk_limit = None if room is None else int(room * 1e6)
+    if workers is not None:
+        recorder.require_cpu(chosen)
     chosen, more = recorder.settings(chosen, chosen.workers, data, nonce, every, disk_limit, differences)
+    for note in recorder.describe_conditions(chosen):
+        err_console.print(note, markup=False)
     where = out or run_folder.fresh(chosen.name)
     try:
         if workers is not None:
@@ -294,6 +298,8 @@ def verify(
             out_console.print(_OLD_RULES.format(procedure))
         for line in verdict_lines(commitment, verdict):
             out_console.print(line, markup=False)
+        if verdict.accepted and model is None:
+            err_console.print("note: no delivered model was compared with the proven one; pass it as --model FILE")
     if not verdict.accepted:
         raise typer.Exit(1)
 

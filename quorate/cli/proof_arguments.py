@@ -43,15 +43,17 @@ def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure
     return loop
 
 
-def require_provable(recipe: Recipe, data: Path | None) -> None:
-    """Refuse a recipe as `quorate proof record` would.
+def require_provable(recipe: Recipe, data: Path | None) -> list[str]:
+    """Refuse a recipe as `quorate proof record` would, and return the notes that it would print.
 
     Raises:
         QuorateError: with the setting to change.
     """
     from quorate.runs.proofs.recipe_procedure import RecipeProcedure
+    from quorate.runs.proofs.recorder import describe_conditions
 
     RecipeProcedure(recipe, recipe.workers, data).require_recordable(recipe.rand)
+    return describe_conditions(recipe)
 
 
 def claim_in(path: Path) -> Claim:
@@ -97,7 +99,7 @@ def segment_line(job: Job, segment: SegmentResult) -> str:
         return f"{steps}: {'INVALID' if segment.doubt is None else 'differs'}: {segment.error}"
     if segment.exact and not segment.distance:
         return f"{steps}: equal bits"
-    rest = f", of optimizer state {segment.rest_distance:.2g}" if segment.rest_distance else ""
+    rest = f", of optimizer state and buffers {segment.rest_distance:.2g}" if segment.rest_distance else ""
     outlier = f"; {segment.excess:.3g} times what rounding explains" if segment.excess > 1 else ""
     return f"{steps}: relative distance {segment.distance:.2g}{rest}{outlier}"
 
@@ -129,14 +131,20 @@ def verdict_lines(claim: Claim, verdict: Verdict) -> Iterator[str]:
     yield f"accepted: {count} of {segments} segments, {verdict.cost:.1%} of the training, recomputed and {how}"
     yield from _describe_distances(verdict)
     if count < segments:
-        chances = [
-            f"{detection_probability(count, segments, share):.0%} if {share:.0%} of the segments were forged"
-            for share in _FORGED_SHARES
-        ]
-        chances.append(f"{count / segments:.0%} if a single segment was")
-        yield f"probability of detecting a forgery: {', '.join(chances)}"
+        found = {share: _format_chance(detection_probability(count, segments, share)) for share in _FORGED_SHARES}
+        chances = [f"{chance} if {share:.0%} of the segments were forged" for share, chance in found.items()]
+        chances.append(f"{_format_chance(count / segments)} if a single segment was")
+        forgery = "a forgery" if verdict.exact else "a forgery beyond the tolerance"
+        yield f"probability of detecting {forgery}: {', '.join(chances)}"
     if not claim.job.nonce:
         yield "no nonce: it may be a replayed proof, or that of another worker"
+
+
+def _format_chance(probability: float) -> str:
+    """Return a probability in percent, without rounding it to a certainty."""
+    if 0.995 <= probability < 1:
+        return "over 99%"
+    return "under 1%" if 0 < probability <= 0.005 else f"{probability:.0%}"
 
 
 def _describe_distances(verdict: Verdict) -> Iterator[str]:
@@ -146,7 +154,7 @@ def _describe_distances(verdict: Verdict) -> Iterator[str]:
     weights, rest = ([getattr(each, name) for each in verdict.segments] for name in ("distance", "rest_distance"))
     for name, found, limit in (
         ("weights", weights, verdict.tolerance.weights),
-        ("optimizer state", rest, verdict.tolerance.rest),
+        ("optimizer state and buffers", rest, verdict.tolerance.rest),
     ):
         if name == "weights" or any(found):
             yield (

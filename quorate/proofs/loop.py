@@ -73,6 +73,9 @@ class Loop:
         learning_rate: schedule of the optimizer's learning rates; torch's schedulers are not supported.
         initialize: draws or loads the initial weights, from torch's random state.
         settings: further settings to agree on, as JSON values by name, e.g. {"loss": "cross_entropy"}.
+
+    Raises:
+        DataError: if `data` is not a `quorate.Data`.
     """
 
     def __init__(
@@ -88,6 +91,11 @@ class Loop:
         initialize: Callable[[nn.Module], None] = reset_weights,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
+        if not (hasattr(data, "x") and hasattr(data, "y")):
+            raise DataError(
+                f"the samples of a proven loop must be in a `quorate.Data`, not in a {type(data).__name__}",
+                "quorate.Data(x, y), with one tensor of all inputs and one of all targets",
+            )
         self.model, self.optimizer, self.data, self.steps = model, optimizer, data, steps
         self._step, self._batch, self._learning_rate = step, batch, learning_rate
         self._initialize, self._settings = initialize, dict(settings or {})

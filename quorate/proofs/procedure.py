@@ -87,6 +87,14 @@ class MayCompareBits(Protocol):
         """Whether they do, so that a checkpoint from a machine that rounds otherwise can stop the training."""
 
 
+@runtime_checkable
+class MayDeliverOtherModel(Protocol):
+    """A procedure whose result may be the model of an earlier step."""
+
+    def explain_other_model(self) -> str | None:
+        """Return why an honest worker may deliver another model than that of the last step; None if it can't."""
+
+
 def group_weights(procedure: Procedure, state: State) -> State:
     """Return a state for measuring distances, with all weights under "weights/"."""
     return procedure.rename_weights(state) if isinstance(procedure, HasOtherWeights) else state

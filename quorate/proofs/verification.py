@@ -24,6 +24,7 @@ from quorate.proofs.merkle import root_by
 from quorate.proofs.procedure import (
     HasUntrained,
     MayCompareBits,
+    MayDeliverOtherModel,
     Procedure,
     bind_replay,
     explain_version,
@@ -205,8 +206,10 @@ def verify(
 
 
 def _explain_other_job(claim: Claim, procedure: Procedure, nonce: str, errors: Sequence[str]) -> str | None:
-    """Return why an honest worker could have other data than the verifier, if that is the only error of its claim."""
+    """Return why an honest worker could have other data or a nonce, if that is the only error of its claim."""
     job = claim.job
+    if len(errors) == 1 and job.nonce and not nonce:
+        return "no nonce was given; pass the one that you have drawn for this worker as --nonce"
     expected = job_of(procedure, nonce, job.every)
     if len(errors) > 1 or (job.data, job.samples) == (expected.data, expected.samples):
         return None
@@ -339,7 +342,9 @@ class _Verifier:
                     for name in self._procedure.untrained(self._rand) - delivered.keys():
                         del proven[name]
                 if not self._is_proven_model(delivered, proven):
-                    return f"the model in `{model}` is not the proven one", None
+                    procedure = self._procedure
+                    doubt = procedure.explain_other_model() if isinstance(procedure, MayDeliverOtherModel) else None
+                    return f"the model in `{model}` is not the proven one", doubt
         except QuorateError as error:
             return f"its last checkpoint can't be checked: {error.problem}", None
         except Exception as error:  # as in `recompute`
@@ -390,7 +395,7 @@ class _Verifier:
         if not weights <= tolerance.weights:
             error = f"its weights have the relative distance {weights:.3g}, above {tolerance.weights:.3g}"
         elif not rest <= tolerance.rest:
-            error = f"its optimizer state has the relative distance {rest:.3g}, above {tolerance.rest:.3g}"
+            error = f"its optimizer state and buffers have the relative distance {rest:.3g}, above {tolerance.rest:.3g}"
         else:
             return result
         chaotic = (

@@ -52,7 +52,7 @@ def test_a_proof_is_shown_and_accepted(proven, monkeypatch, capsys):
 
 def test_another_training_is_refused_with_the_reason(proven, monkeypatch, capsys, tmp_path):
     proof = proven / "run" / "proof"
-    assert call(monkeypatch, "proof", "verify", proof, proven / "first_run.toml", "--size", 2) == 1
+    assert call(monkeypatch, "proof", "verify", proof, proven / "first_run.toml", "--size", 2, "--nonce", "0f") == 1
     assert "INVALID: it has another nonce" in capsys.readouterr().out
     other = write_recipe(tmp_path, {"optimizer": {"name": "sgd", "lr": 0.7}})
     assert call(monkeypatch, "proof", "verify", proof, other, "--nonce", "ab12", "--size", 2, "--json") == 1

@@ -73,7 +73,17 @@ def test_a_proof_that_is_accepted_within_a_tolerance_is_printed_with_its_distanc
     value = json.loads(verdict_json(verdict))
     assert (value["exact"], value["tolerance"]["weights"], value["parts"][1]["apart"]) == (False, 0.05, 3e-4)
     only_state = SegmentResult(0, None, rest_distance=0.01, exact=False)
-    assert segment_line(CLAIM.job, only_state) == "steps 1 to 4: relative distance 0, of optimizer state 0.01"
+    assert (
+        segment_line(CLAIM.job, only_state) == "steps 1 to 4: relative distance 0, of optimizer state and buffers 0.01"
+    )
+
+
+def test_the_probability_of_detection_is_not_overstated():
+    claim = CLAIM.model_copy(update={"job": CLAIM.job.model_copy(update={"steps": 40_000})})
+    segments = tuple(SegmentResult(number, None, 1e-6, exact=False) for number in range(44))
+    line = list(verdict_lines(claim, Verdict((), segments, 0.0044, False, Tolerance(0.05, 0.05))))[-1]
+    assert line.startswith("probability of detecting a forgery beyond the tolerance: over 99% if 50%")
+    assert line.endswith("under 1% if a single segment was")
 
 
 def test_a_rejected_proof_is_printed_with_the_errors():

@@ -35,6 +35,12 @@ def test_an_honest_loop_is_accepted_in_all_segments(make, more, tmp_path):
     assert verdict.cost == 1
 
 
+def test_a_data_set_of_torch_is_refused_with_the_class_to_use():
+    network, samples = model(), torch.utils.data.TensorDataset(data().x, data().y)
+    with pytest.raises(DataError, match=r"`quorate\.Data`, not in a TensorDataset"):
+        Loop(network, plain(network.parameters()), samples, step, steps=1, batch=1)
+
+
 def test_an_interrupted_loop_is_resumed_and_ends_with_the_same_bits(tmp_path):
     whole = train(tmp_path / "whole")
     for until in (3, 10, 17):

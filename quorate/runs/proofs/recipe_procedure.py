@@ -31,7 +31,7 @@ from quorate.proofs.procedure import data_root
 from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state
 from quorate.proofs.store import read_tensors
 from quorate.runs import workloads
-from quorate.runs.engines.simulator import play, schedule_of
+from quorate.runs.engines.simulator import play, restarts, schedule_of
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
@@ -41,6 +41,10 @@ from quorate.training.training import Training
 _SHARED, _OWN = "shared", "own"
 _PARAMETERS = "parameters"
 _PART_OF_MODEL = re.compile(rf"^{REST}(?={_OWN}\.\d+\.(part|shares)(\.|$))")  # weights of a divided model
+_CHANGING_MEMBERS = (  # problem and hint
+    "workers leave or join at times of the clock",
+    "leave out the events `crash`, `join` and `cut` in [cluster]",
+)
 _NOT_DECLARED = ("availability",)
 _NOT_IN_0_2 = [  # (part, setting, default): declared since version 0.3, as they are not marked with `registry.ADDED`
     ("easgd", "barrier", 100),
@@ -117,6 +121,7 @@ class RecipeProcedure:
 
         recipe, name = replace(self._recipe, seed=rand.seed), self._recipe.tables["program"]["name"]
         is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"
+        schedule = schedule_of(recipe, self._size)
         obstacles = [
             (name == "auto", "`auto` chooses by measured times", 'name = "local_sgd" in [program]'),
             (
@@ -125,17 +130,7 @@ class RecipeProcedure:
                 "micro_batches = 4 in [program]",
             ),
             (is_measured, "the model is divided by measured times", "leave out `costs` in [cut]"),
-            (
-                schedule_of(recipe, self._size).changes_members,
-                "workers leave or join at times of the clock",
-                "leave out the events `crash`, `join` and `cut` in [cluster]",
-            ),
-            (
-                recipe.early_stopping.metric is not None,
-                "early stopping delivers another model than that of the last step",
-                "leave out [early_stopping]",
-            ),
-            (recipe.processes.device != "cpu", "a recipe is verified on the CPU", 'device = "cpu" in [processes]'),
+            (restarts(recipe, schedule), *_CHANGING_MEMBERS),
         ]
         for applies, problem, hint in obstacles:
             if applies:
@@ -151,7 +146,11 @@ class RecipeProcedure:
         start, last = self.begin(rand), min(2, self.steps)
         end = self.replay(start, 0, 1, rand, 1)
         end = self.replay(end, 1, last, rand, 1) if last > 1 else end
-        if digest_of_state(end) != digest_of_state(self.replay(start, 0, last, rand, 1)):
+        window = ReplayWindow(self._size, 0, last, start, 1, self.secret_state)
+        self._simulate(rand, window)
+        if any(each.start <= window.clock / last * self.steps for each in schedule.absences):
+            raise RecipeError(f"this training can't be proven: {_CHANGING_MEMBERS[0]}", _CHANGING_MEMBERS[1])
+        if digest_of_state(end) != digest_of_state(window.state):
             raise RecipeError(
                 "this training can't be proven: its first steps give other bits when repeated from a checkpoint",
                 "a task and a program that keep all their state in checkpoints, and draw from the run's seed only",
@@ -216,6 +215,12 @@ class RecipeProcedure:
             return f"the proof is of version {claim.quorate}, whose results may differ; verify it with that version"
         return explain_correction(self._recipe, self._size, self.training(claim.job.rand))
 
+    def explain_other_model(self) -> str | None:
+        """Return why an honest worker may deliver another model than that of the last step; None if it can't."""
+        if self._recipe.early_stopping.metric is None:
+            return None
+        return "[early_stopping] delivers the best model, but only the last one is proven; agree on a recipe without it"
+
     def rename_weights(self, state: State) -> State:
         """Return a state with the parts of a divided model under "weights/"; commitments have them under "rest/"."""
         return {_PART_OF_MODEL.sub(WEIGHTS, name): each for name, each in state.items()}
@@ -262,6 +267,9 @@ class RecipeProcedure:
         """Run the program until the window ends; return the results of its ranks if it finishes before."""
         training = self.training(rand)
         recipe = replace(self._recipe, seed=rand.seed)
+        schedule = schedule_of(recipe, self._size)
+        if schedule.changes_members and not restarts(recipe, schedule):  # no worker has left if the proof is complete
+            recipe = replace(recipe, cluster=recipe.cluster.model_copy(update={"event": ()}))
         with suppress(ReplayEnded):
             exact = Batching(exact=True)
             return play(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
@@ -323,6 +331,8 @@ class ReplayWindow(NullRecorder):
         self._start = None if state is None else _tree(state)
         self._collector = StateCollector(size, self._end, omitted)
         self.state: State = {}
+        self.clock = 0.0
+        """The simulated seconds until the last worker has reached the end of the window."""
 
     def _end(self, step: int, state: dict[str, Tensor]) -> None:
         self.state = state
@@ -348,6 +358,7 @@ class ReplayWindow(NullRecorder):
         metrics: Mapping[str, float] | None = None,
     ) -> None:
         if step == self._last:
+            self.clock = max(self.clock, now)
             self._collector.add(step, rank, shared, own)
 
 

@@ -12,9 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor
 
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, RecipeError
 from quorate.core.files import typed
 from quorate.core.trees import Tree
 from quorate.engines import Recorder
@@ -22,7 +23,7 @@ from quorate.proofs import determinism
 from quorate.proofs.claim import Claim, Job
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.procedure import job_of
-from quorate.proofs.recorder import Recording, sign_proof
+from quorate.proofs.recorder import CHECKPOINTS, Recording, sign_proof
 from quorate.proofs.store import CheckpointStore
 from quorate.runs import run_folder
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure, StateCollector, drawn
@@ -56,6 +57,31 @@ def settings(
     entry |= {"omitted": list(procedure.secret_state)} if procedure.secret_state else {}
     exact = recipe.simulator if recipe.is_exact(size) else recipe.simulator.model_copy(update={"batching": "exact"})
     return replace(recipe, seed=job.rand.seed, simulator=exact), {KEY: entry}
+
+
+def require_cpu(recipe: Recipe) -> None:
+    """Refuse a recipe whose real processes would compute on GPUs; a simulation uses the CPU in any case.
+
+    Raises:
+        RecipeError: with the setting to change.
+    """
+    if recipe.processes.device != "cpu" and torch.cuda.is_available():
+        raise RecipeError(
+            "this training can't be proven: a recipe is verified on the CPU", 'device = "cpu" in [processes]'
+        )
+
+
+def describe_conditions(recipe: Recipe) -> list[str]:
+    """Return notes on what the proof of a recipe depends on, and is not known before the training."""
+    notes = []
+    if recipe.early_stopping.metric is not None:
+        notes.append(
+            "note: with [early_stopping], there is a proof only if the training reaches its last step, and the"
+            " delivered model is proven only if the last one is the best"
+        )
+    if recipe.processes.device != "cpu":
+        notes.append("note: a proof is recorded on the CPU; `--workers` is refused on a machine with GPUs")
+    return notes
 
 
 @contextmanager
@@ -95,9 +121,17 @@ def finish(where: Path, signer: Signer) -> Claim:
         raise DataError(f"the run `{where}` has no proof", "quorate proof record")
     if facts["status"] != "finished":
         raise DataError(f"the run `{where}` has not finished", f"quorate resume {typed(where)}")
-    size = facts["workers"]
-    if _of_rank(where, 0).exists():
-        _merge(where, size, run_folder.recipe_of(where).processes.threads)
+    size, recipe, job = facts["workers"], run_folder.recipe_of(where), Job.model_validate(facts[KEY]["job"])
+    is_split = _of_rank(where, 0).exists()
+    stores = [_of_rank(where, rank) for rank in range(size)] if is_split else [where / FOLDER / CHECKPOINTS]
+    may_end = recipe.early_stopping.metric is not None or recipe.cluster.event
+    if may_end and any(job.checkpoints - 1 not in CheckpointStore(each).numbers for each in stores):
+        raise DataError(
+            f"the run `{where}` has a model, but no proof, because not all workers have reached step {job.steps}",
+            "leave out [early_stopping], and the events `crash` and `cut` in [cluster]",
+        )
+    if is_split:
+        _merge(where, size, recipe.processes.threads)
     return sign_proof(where / FOLDER, signer)
 
 

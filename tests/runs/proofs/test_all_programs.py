@@ -64,6 +64,8 @@ VARIANTS = [
     ("pipeline", {"mesh": {"within": 2}}),
     ("sharded_sgd", {"program": {"shards": "parameters"}}),
     ("local_sgd", {"program": {"overlap": 1}}),
+    ("synchronous_sgd", {"early_stopping": {"metric": "loss"}, "processes": {"device": "auto"}}),
+    ("parameter_server", {"cluster": {"event": [{"at": "1000 s", "kind": "crash", "ranks": [1]}]}}),
     ("synchronous_sgd", {"simulator": {"batching": "vectorised"}}),
 ]
 REFUSED = {
@@ -125,7 +127,7 @@ def test_an_honest_proof_is_accepted_with_its_model(name, changes, monkeypatch, 
         *((name, {}) for name in sorted(REFUSED)),
         ("pipeline", {"program": {"micro_batches": "auto"}}),
         ("pipeline", {"cut": {"name": "balanced", "costs": "measured"}}),
-        ("synchronous_sgd", {"early_stopping": {"metric": "loss"}}),
+        ("parameter_server", {"cluster": {"event": [{"at": "0.0001 s", "kind": "crash", "ranks": [1]}]}}),
         ("synchronous_sgd", {"cluster": {"event": [{"at": "1 s", "kind": "crash", "ranks": [1]}]}}),
         ("synchronous_sgd", {"task": {"name": "tasks.py:stateful"}}),
     ],
@@ -138,6 +140,42 @@ def test_check_and_record_refuse_what_could_not_be_verified(name, changes, monke
             message
         )
     assert not Path("run").exists()
+
+
+def test_an_earlier_best_model_is_not_verified(monkeypatch, capsys):
+    write("synchronous_sgd", {"early_stopping": {"metric": "loss", "mode": "max", "patience": 9}})
+    assert call(monkeypatch, *RECORD) == 0
+    assert "note: with [early_stopping]" in capsys.readouterr().err
+    assert call(monkeypatch, *VERIFY, "--json") == 1
+    assert "delivers the best model" in json.loads(capsys.readouterr().out)["doubt"]
+
+
+def test_a_training_that_ends_early_has_no_proof(monkeypatch, capsys):
+    write("synchronous_sgd", {"early_stopping": {"metric": "loss", "mode": "max", "patience": 1}})
+    assert call(monkeypatch, *RECORD) == 1
+    assert "has a model, but no proof" in " ".join(capsys.readouterr().err.split())
+
+
+def test_real_processes_on_gpus_are_refused(monkeypatch, capsys):
+    write("synchronous_sgd", {"processes": {"device": "auto"}})
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    assert "verified on the CPU" in refusal(monkeypatch, capsys, *RECORD, "--workers", 2)
+
+
+def test_a_verdict_without_a_delivered_model_says_so(monkeypatch, capsys):
+    write("synchronous_sgd")
+    assert call(monkeypatch, *RECORD) == 0
+    Path("run/parameters.safetensors").unlink()
+    assert call(monkeypatch, *VERIFY) == 0
+    assert "no delivered model was compared" in capsys.readouterr().err
+
+
+def test_a_forgotten_nonce_is_not_held_against_the_worker(monkeypatch, capsys):
+    write("synchronous_sgd")
+    assert call(monkeypatch, *RECORD, "--nonce", "c0ffee") == 0
+    capsys.readouterr()
+    assert call(monkeypatch, *VERIFY, "--json") == 1
+    assert "--nonce" in json.loads(capsys.readouterr().out)["doubt"]
 
 
 @pytest.mark.parametrize(
