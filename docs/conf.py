@@ -30,7 +30,7 @@ NAVIGATION = {
         "privacy-audit",
         "private-prediction",
     ],
-    "Whom do I have to trust?": ["volunteers", "robustness", "proofs", "encrypted-proofs"],
+    "Whom do I have to trust?": ["trust", "volunteers", "robustness", "proofs", "encrypted-proofs"],
     "What else is there?": [],
     "What does this setting mean?": [
         *("reference/recipes", "reference/commands", "reference/python", "reference/files", "reference/forms"),

@@ -53,6 +53,7 @@ class FederationSimulator:
         on_disconnect: the reply of a client that becomes unavailable while it trains is "lost", or it "finishes" first.
         rounds: records the clients of each round.
         on_accept: is called with each accepted reply.
+        on_leave_out: is called with each accepted reply whose update the model lacks.
         check_aliasing: check that clients write to nothing that they received.
 
     Raises:
@@ -74,6 +75,7 @@ class FederationSimulator:
         rounds: RoundLog | None = None,
         on_accept: Callable[[Reply], None] = lambda reply: None,
         check_aliasing: bool = False,
+        on_leave_out: Callable[[Reply], None] = lambda reply: None,
     ) -> None:
         cluster, rand = cluster or Cluster(), rand or Rand(0)
         if "measured" in (cluster.seconds_per_sample, *(each.seconds_per_sample for each in cluster.node)):
@@ -83,7 +85,7 @@ class FederationSimulator:
         self._recorder: Recorder = recorder or NullRecorder()
         self._trace, self._rounds = trace or Trace(self.size + 1), rounds or RoundLog()
         self._memory, self._rand = by_machine(cluster, self.size, "memory"), rand
-        self._on_accept = on_accept
+        self._on_accept, self._on_leave_out = on_accept, on_leave_out
         self._availability = ClientAvailability(self.size, cluster, rand, availability, on_disconnect == "finishes")
         self._requests = RequestSimulator(
             self.size,
@@ -223,6 +225,7 @@ class FederationSimulator:
 
     def leave_out(self, reply: Reply, why: str) -> None:
         self._rounds.left_out(reply.client, why)
+        self._on_leave_out(reply)
 
     def acknowledge(self, reply: Reply) -> None:
         del self._replies[reply.client, reply.round, reply.kind]

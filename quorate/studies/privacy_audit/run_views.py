@@ -90,6 +90,15 @@ class _Rounds(NullRecorder):
         """Keep who has taken part."""
         self.replies.setdefault(len(self.models) - 1, []).append(reply)
 
+    def on_leave_out(self, reply: Reply) -> None:
+        """Forget an accepted reply that is in no sum, e.g. because its proof has failed."""
+        round = len(self.models) - 1
+        kept = [
+            each for each in self.replies.pop(round, []) if (each.client, each.round) != (reply.client, reply.round)
+        ]
+        if kept:
+            self.replies[round] = kept
+
     def commit(
         self,
         rank: int,
@@ -167,7 +176,9 @@ def _federation(recipe: Recipe, size: int, training: Training, progress: Progres
     trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
     with _ledger(exchange, recipe) as exchange:
         observed = _observed(exchange, on_decode=seen.on_decode)
-        simulator = simulator_of(recipe, clients, recorder=seen, train=trainer, on_accept=seen.on_accept)
+        simulator = simulator_of(
+            recipe, clients, recorder=seen, train=trainer, on_accept=seen.on_accept, on_leave_out=seen.on_leave_out
+        )
         with closing(trainer), collecting_less_garbage(10_000):
             parameters = simulator.run(program_of(recipe, size, training, observed, length))
         spent = epsilons(exchange)

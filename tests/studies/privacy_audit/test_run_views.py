@@ -12,6 +12,7 @@ from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import load as load_recipe
 from quorate.runs.run import load_recipe as ready
 from quorate.studies.privacy_audit.run_views import load, views_of
+from tests.federated.encrypted_proofs.federation import make_recipe
 from tests.federated_runs import write_federated
 from tests.tiny import torch
 
@@ -45,6 +46,17 @@ def test_with_secure_aggregation_the_server_reads_the_mean_only(tmp_path):
     assert [list(view.updates) for view in found.server] == [["4 clients"]] * 2
     torch.testing.assert_close(found.server[0].updates["4 clients"], mean_of(plain.server[0]), atol=1e-6, rtol=0)
     assert found.server[0].numbers["4 clients"].keys() == {"samples", "steps"}
+
+
+@pytest.mark.integration
+def test_with_encrypted_proofs_the_server_reads_the_mean_of_the_updates_that_pass():
+    attack = {"attack": {"name": "sign_flip"}, "adversary": {"ranks": [2], "knowledge": "own"}}
+    recipe = make_recipe(program={"rounds": 1}, **attack)
+    found = views_of(recipe, load(recipe, None), lambda done, of: None)
+    ((server,), (peer,)) = found.server, found.peer
+    assert list(server.updates) == ["3 clients"]
+    torch.testing.assert_close(server.updates["3 clients"], peer.updates["3 clients"])
+    assert not set(found.samples[0, "3 clients"].tolist()) & set(found.training.shards[2].tolist())
 
 
 def test_noise_of_the_server_hides_the_updates_from_other_clients_only(tmp_path):
