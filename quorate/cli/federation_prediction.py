@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,15 +13,18 @@ import typer
 
 from quorate.cli.federation_identity import Folder, require_installed
 from quorate.cli.options import Data, Json, Proxy, err_console
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.cli.predict import print_csv
+from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.files import to_json
 from quorate.core.log import dated
+from quorate.core.terminal import escape_controls
 from quorate.serving.prediction_protocols import PredictionProtocol
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from quorate.programs.private_prediction.roles import Offer
+    from quorate.tasks.data.new_rows import NewRows
 
 _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 
@@ -56,13 +60,22 @@ def predict(
         ),
     ],
     inputs: Annotated[
-        Path | None, typer.Option(help="Client 0: `.npy`, or `.npz` or `.safetensors` with `x`.", show_default=False)
+        Path | None,
+        typer.Option(
+            help="Client 0: a table, if the owner gives --share-columns; or encoded inputs, as `.npy`, or `.npz` or"
+            " `.safetensors` with `x`.",
+            show_default=False,
+        ),
     ] = None,
     model: Annotated[
         Path | None, typer.Option(metavar="RUN", help="The owner: the folder of a finished run.", show_default=False)
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(help="Client 0: write `prediction` to this .npz file.", show_default=False)
+        Path | None,
+        typer.Option(
+            help="Client 0: write `prediction` to this .npz file; or a table to a .csv or .xlsx file.",
+            show_default=False,
+        ),
     ] = None,
     data: Data = None,
     proxy: Proxy = None,
@@ -71,6 +84,14 @@ def predict(
         PredictionProtocol,
         typer.Option(help="The client and the owner alone, or with two helper servers. All must give the same."),
     ] = PredictionProtocol.THREE_PARTY,
+    share_columns: Annotated[
+        bool,
+        typer.Option(
+            "--share-columns",
+            help="The owner: let the client give a table. It learns the columns' names, medians, spreads and categories"
+            " in the training data, and the names of the classes.",
+        ),
+    ] = False,
 ) -> None:
     """Take part in a private prediction: client 0 learns the classes of its inputs, and nobody else learns anything.
 
@@ -80,44 +101,93 @@ def predict(
     from quorate.network.proxy import use_proxy
     from quorate.serving import prediction_files
     from quorate.serving.private import federation as private_prediction
+    from quorate.serving.private import table_schema
 
     use_proxy(proxy)
-    if out is not None:
+    if inputs is not None and model is not None:
+        raise RunError("--inputs and --model belong to two participants", "give one of them")
+    if share_columns and model is None:
+        raise RunError("--share-columns is for the model's owner", "leave it out, or give --model RUN")
+    is_table = inputs is not None and inputs.suffix not in prediction_files.ARRAYS
+    if out is not None and not (is_table and out.suffix in prediction_files.TABLES):
         prediction_files.require_npz(out)
-    given = _given(inputs, model, data)
+    if inputs is not None and is_table and not inputs.is_file():
+        raise DataError(f"there is no file `{inputs}`")
+    tables: list[NewRows] = []
+
+    def encode(schema: bytes | None) -> Tensor:
+        assert inputs is not None
+        tables.append(rows := table_schema.read_table(inputs, schema))
+        for note in rows.notes:
+            err_console.print(escape_controls(note), markup=False)
+        if out is not None:
+            prediction_files.require_room(out, len(rows.x))
+        return rows.x
+
+    given: Offer | Tensor | None = None
+    if model is not None:
+        given = _load_offer(model, data, share_columns)
+    elif inputs is not None and not is_table:
+        given = prediction_files.read(inputs)[0]
     with _stopped():
-        classes = private_prediction.take_part(bundle, given, log=_log, protocol=protocol).classes
+        classes = private_prediction.take_part(
+            bundle, encode if is_table else given, log=_log, protocol=protocol
+        ).classes
     if classes is None:
         _log("the prediction is finished")
-        return
+    else:
+        _print_classes(classes, tables[0] if tables else None, out, as_json)
+
+
+def _print_classes(classes: Tensor, rows: NewRows | None, out: Path | None, as_json: bool) -> None:
+    """Print or write the client's classes (n,); for the rows of a table, with their keys and labels."""
+    from quorate.serving import prediction_files
+    from quorate.serving.private import table_schema
+
+    table = None
+    if rows is None:  # the client can't know the owner's task, so it is always told
+        err_console.print(
+            "note: the model got these arrays as they are. The classes are wrong unless the inputs were already encoded"
+            " and scaled like its training data. For a model of a table, give the table itself as --inputs, and ask the"
+            " owner for --share-columns.",
+            markup=False,
+            soft_wrap=True,
+        )
+    else:
+        table_schema.require_labels(rows, classes)
+        table = prediction_files.as_table(rows, list(classes))
     if out is not None:
-        prediction_files.write(out, None, classes)
+        if table is not None and out.suffix in prediction_files.TABLES:
+            prediction_files.write_table(out, table)
+        else:
+            prediction_files.write(out, None, classes)
         err_console.print(f"written: {out}", markup=False)
     if as_json:
-        print(to_json({"prediction": classes.tolist()}))
+        keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
+        print(to_json({**keys, "prediction": classes.tolist()}))
+    elif out is None and table is not None:
+        print_csv(prediction_files.to_csv(table))
     elif out is None:
         print(*classes.tolist(), sep="\n")
 
 
-def _given(inputs: Path | None, model: Path | None, data: Path | None) -> Offer | Tensor | None:
-    """Return what a participant brings."""
+def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
+    """Return the model of a run as its owner offers it."""
     from quorate.runs import final_model
-    from quorate.serving import prediction_files
-    from quorate.serving.private import simulation as private_prediction
+    from quorate.serving.private import simulation, table_schema
+    from quorate.tasks.table import TableReader
 
-    if inputs is not None and model is not None:
-        raise RunError("--inputs and --model belong to two participants", "give one of them")
-    if inputs is not None:
-        return prediction_files.read(inputs)[0]
-    if model is None:
-        return None
     final = final_model.load(model, data)
-    offer = private_prediction.offer(final)
+    offer = simulation.offer(final)
+    if share_columns:
+        return replace(offer, schema=table_schema.describe_table(final.task))
     if final.task.read_rows is not None:
         text = (
-            "this run encodes and scales its data before the model gets them, and a prediction between machines does"
-            " not: the client's --inputs must be encoded in the same way, or its classes are wrong"
+            "this run encodes and scales its data before the model gets them: the client's --inputs must be encoded in"
+            " the same way, or its classes are wrong"
         )
+        if isinstance(final.task.read_rows, TableReader):
+            text += "; with --share-columns, the client learns the encoding and can give its table"
         warnings.warn(QuorateWarning(text), stacklevel=1)
     return offer
 

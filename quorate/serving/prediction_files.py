@@ -27,7 +27,8 @@ from quorate.tasks.readers import open_file
 
 TABLES = (".csv", ".xlsx")
 """Endings of files to which the predictions of a table's rows can be written."""
-_ARRAYS = (".npy", ".npz", ".safetensors")
+ARRAYS = (".npy", ".npz", ".safetensors")
+"""Endings of files that hold arrays."""
 _UNREADABLE = (OSError, ValueError, TypeError, EOFError, MemoryError, SafetensorError, zipfile.BadZipFile, zlib.error)
 Table = dict[str, Sequence[Any]]
 
@@ -61,7 +62,7 @@ def read_for(task: Task, path: Path) -> NewRows:
     Raises:
         DataError: if they can't be read.
     """
-    if path.suffix in _ARRAYS:
+    if path.suffix in ARRAYS:
         return NewRows(*read(path), is_table=False)
     return read_new_rows(path, task.train) if task.read_rows is None else task.read_rows(path)
 
@@ -136,7 +137,7 @@ def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
 
 
 def _arrays(path: Path) -> dict[str, Tensor]:
-    if path.suffix not in _ARRAYS:
+    if path.suffix not in ARRAYS:
         raise DataError(f"`{path}` is not a file of inputs", "write inputs with numpy.save, as .npy")
     size = path.stat().st_size
     with open_file(path) as file:

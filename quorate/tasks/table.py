@@ -7,9 +7,9 @@ left out. `quorate data FILE` shows how, and writes `site.toml`, for what the ce
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -96,7 +96,8 @@ def table(
         DataError: if a file can't be read, a cell can mean two things, or there is no such column.
     """
     chosen, notes = tuple(map(Feature.model_validate, features)), list[str]()
-    reading = partial(use_old_reading, _needs_old_reading(chosen))
+    old_reading = _needs_old_reading(chosen)
+    reading = partial(use_old_reading, old_reading)
     try:
         require_wanted()
         with reading():
@@ -125,7 +126,7 @@ def table(
         l2=l2,
         settled={"features": [each.model_dump(mode="json", exclude_defaults=True) for each in chosen], "l2": l2},
         notes=notes,
-        read_rows=reading()(lambda path: _new_rows(path, data, chosen, sheet, encoding, site, file)),
+        read_rows=TableReader(data, chosen, sheet, encoding, site, file, old_reading),
     )
     if answer.categories:
         return task
@@ -164,26 +165,43 @@ def shares(
     return columns, target
 
 
-def _new_rows(
-    path: Path,
-    data: Path | None,
-    features: Sequence[Feature],
-    sheet: str,
-    encoding: str,
-    site: str,
-    file: str | Sequence[str],
-) -> NewRows:
-    """Read rows for which a trained model predicts, with their keys, and their targets if all have one."""
-    read = partial(
-        read_rows,
-        path.parent,
-        path.name,
-        sheet,
-        encoding,
-        site,
-        new_for=data or path.parent,
-        trained_on=file if data else (),
-    )
+@dataclass(frozen=True)
+class TableReader:
+    """Reads the rows of a file for which a trained model predicts; the arguments are those of `table`.
+
+    Args:
+        old_reading: Whether tables are read as up to version 0.3.
+    """
+
+    data: Path | None
+    features: Sequence[Feature]
+    sheet: str
+    encoding: str
+    site: str
+    file: str | Sequence[str]
+    old_reading: bool
+
+    def __call__(self, path: Path) -> NewRows:
+        read = partial(
+            read_rows,
+            path.parent,
+            path.name,
+            self.sheet,
+            self.encoding,
+            self.site,
+            new_for=self.data or path.parent,
+            trained_on=self.file if self.data else (),
+        )
+        with use_old_reading(self.old_reading):
+            return encode_new_rows(read, self.features)
+
+
+def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature]) -> NewRows:
+    """Return the inputs of new rows, with their keys, and their targets if all have one.
+
+    Args:
+        read: A function that reads the rows, given the argument `needed` of `read_rows`.
+    """
     needed: dict[str, Kind | None] = {each.name: each.kind for each in features}
     for each in features if is_old_reading() else features[-1:]:  # classes may be numbers, in any of their forms
         needed[each.name] = None if each.kind == "category" else each.kind

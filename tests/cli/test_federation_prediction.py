@@ -31,7 +31,9 @@ def test_the_client_gets_a_class_per_line_and_others_none(bundles, tmp_path, mon
     monkeypatch.setattr(private_prediction, "take_part", take_part)
     client = ("federation", "predict", bundles / "c0.json", "--inputs", bundles / "x.npy")
     assert call(monkeypatch, *client) == 0
-    assert capsys.readouterr().out == "7\n3\n"
+    captured = capsys.readouterr()
+    assert captured.out == "7\n3\n"
+    assert "unless the inputs were already encoded" in captured.err
     assert taken[0].shape == (2, 4)
     assert call(monkeypatch, *client, "--json", "--out", tmp_path / "p.npz") == 0
     assert json.loads(capsys.readouterr().out) == {"prediction": [7, 3]}
@@ -50,6 +52,8 @@ def test_mistakes_are_explained_before_anything_is_sent(bundles, monkeypatch, ca
     assert "is the first server\nhint: neither" in said("predict", bundles / "c1.json", *x)
     assert "are written to an .npz file" in said("predict", bundles / "c0.json", *x, "--out", "p.txt")
     assert "belong to two participants" in said("predict", bundles / "c0.json", *x, "--model", "run")
+    assert "is for the model's owner" in said("predict", bundles / "c0.json", *x, "--share-columns")
+    assert "there is no file" in said("predict", bundles / "c0.json", "--inputs", bundles / "absent.csv")
     np.save(bundles / "large.npy", np.full((1, 4), 1e9, dtype=np.float32))
     large = ("--inputs", bundles / "large.npy")
     assert "an input is 1e+09" in said("predict", bundles / "c0.json", *large)

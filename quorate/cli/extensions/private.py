@@ -36,6 +36,7 @@ def private(
     """
     if find_spec("cryptography") is None:
         raise RunError("private prediction needs the package `cryptography`", install_command("federation"))
+    from quorate.privacy.private_prediction.conversion import choose_classes
     from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_cluster
     from quorate.serving import prediction_files
@@ -49,18 +50,22 @@ def private(
         prediction_files.require_room(out, len(rows.x))
     elif out is not None:
         prediction_files.require_npz(out)
-    machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.TWO_PARTY.ranks)
+    machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.TWO_PARTY.ranks, needs_speed=False)
+    if machines is not None:
+        _note_unused_settings(machines)
     x, y = final_model.test_data(final) if rows is None else (rows.x, rows.y)
     plain = final_model.predictions(final, final_model.outputs(final, x))
     if plain.is_floating_point():
-        raise RunError(
-            "private prediction is for models that tell classes apart, and this one predicts numbers",
-            "a model with one output for each class, also for two classes, trained on integer labels",
-        )
+        private_prediction.require_binary_classifier(final)
+        plain = choose_classes(final.module, plain)
+        y = (y > 0).long().flatten() if y is not None and y.numel() == len(y) else None
+        err_console.print("the model has one output: class 1 is the label 1, and class 0 the label 0 or -1")
     if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
         found = private_prediction.simulate_two_parties(final, x, machines)
     else:
-        machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.THREE_PARTY.ranks)
+        machines = (
+            None if cluster is None else load_cluster(cluster, PredictionProtocol.THREE_PARTY.ranks, needs_speed=False)
+        )
         found = private_prediction.simulate(final, x, machines)
     measures = {"agreement": float((found.classes == plain).double().mean())}
     if y is not None and y.shape == found.classes.shape:
@@ -84,6 +89,15 @@ def private(
         print_csv(prediction_files.to_csv(table))
     elif out is None:
         print(*found.classes.tolist(), sep="\n")
+
+
+def _note_unused_settings(cluster: Cluster) -> None:
+    """Name the settings of a cluster file that have no effect on a private prediction."""
+    has_speed = "seconds_per_sample" in cluster.model_fields_set and cluster.seconds_per_sample != "measured"
+    if has_speed or any(each.seconds_per_sample is not None for each in cluster.node):
+        err_console.print("the cluster's `seconds_per_sample` is not used: computing is timed on this machine")
+    if cluster.event:
+        err_console.print("the cluster's events are not simulated")
 
 
 def _choose_protocol(

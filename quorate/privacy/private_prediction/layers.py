@@ -76,13 +76,13 @@ class Weights:
     def rows(self, x: Tensor) -> Tensor:
         """Return the left factor (rows, depth) for inputs (n, ...)."""
         if self.window is None:
-            return x
+            return x.flatten(0, -2)
         return self.window.of(x).permute(0, 2, 3, 1, 4, 5).reshape(-1, self.depth)
 
     def outputs(self, product: Tensor, x: Tensor) -> Tensor:
         """Return a product (rows, width) in the shape of the outputs for inputs x."""
         if self.window is None:
-            return product
+            return product.view(*x.shape[:-1], self.width)
         rows, columns = self.window.of(x[:1, :1]).shape[2:4]
         return product.view(len(x), rows, columns, self.width).permute(0, 3, 1, 2)
 
@@ -182,18 +182,28 @@ def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
     Raises:
         RunError: naming a layer that is not supported.
     """
-    found = [layer for module in _modules(model, "the model") for layer in _layers(*module, owner)]
+    found = [layer for module in list_modules(model) for layer in _layers(*module, owner)]
     for i, (one, next_one) in enumerate(pairwise(found)):
         if isinstance(one, ReLU) and isinstance(next_one, MaxPool):  # the same numbers, from fewer comparisons
             found[i], found[i + 1] = next_one, one
     return tuple(found)
 
 
-def _modules(model: nn.Module, name: str) -> Iterator[tuple[nn.Module, str]]:
+def require_supported(module: nn.Module, name: str) -> None:
+    """Refuse a layer that the protocols can't compute.
+
+    Raises:
+        RunError: with its name.
+    """
+    _layers(module, name, owner=False)
+
+
+def list_modules(model: nn.Module, name: str = "the model") -> Iterator[tuple[nn.Module, str]]:
+    """Yield the layers of nested `Sequential`s in their order, with their names for messages."""
     if type(model) is nn.Sequential:
         for part, module in model._modules.items():  # `named_children` would skip a layer that occurs twice
             assert module is not None
-            yield from _modules(module, f"layer {part}" if name == "the model" else f"{name}.{part}")
+            yield from list_modules(module, f"layer {part}" if name == "the model" else f"{name}.{part}")
     else:
         yield model, name
 
@@ -216,7 +226,8 @@ def _layers(module: nn.Module, name: str, owner: bool) -> list[Plain]:
         return [AvgPool(_window(module))]
     raise RunError(
         f"private prediction can't compute {name}, {module}",
-        f"a torch.nn.Sequential of {SUPPORTED}; no groups or dilation, and no padding of pools",
+        f"a torch.nn.Sequential of {SUPPORTED}, BatchNorm, and a final Softmax, LogSoftmax or Sigmoid; no groups or"
+        " dilation, and no padding of pools",
     )
 
 

@@ -2,8 +2,9 @@
 
 A block of 128 bits is the last dimension, of length 2, of a uint64 array.
 
-All hashes of a session share one AES key, so an attacker can try each guess against all of them at once. After 2^n
-hashes, the security is about 128 - n bits, not 128: about 95 bits for a thousand images and MNIST's 2NN.
+An attacker can try each guess against all hashes that share an AES key: with 2^n of them, the security is about 128 - n
+bits. So the key changes for each circuit and each piece of a product, and n does not grow with the number of inputs: it
+is about 22 for MNIST's 2NN, which leaves about 106 bits.
 
 Source: Guo, Katz, Wang and Yu, "Efficient and secure multiparty computation from fixed-key block ciphers", IEEE S&P
 2020, section 7.4 (TMMO).
@@ -11,6 +12,7 @@ Source: Guo, Katz, Wang and Yu, "Efficient and secure multiparty computation fro
 
 from __future__ import annotations
 
+from hashlib import sha256
 from math import prod
 
 import numpy as np
@@ -22,15 +24,22 @@ KEY_BYTES = 16
 
 
 class BlockHash:
-    """The hash function of one session. Both parties must call `hash` for equally many blocks, in the same order.
+    """The hash function of one session. Both parties must make the same calls of `hash` and `renew_key`.
 
     Args:
-        key: The AES key of 16 bytes. It is public, and new in each session.
+        key: The first AES key, of 16 bytes. It is public, and new in each session.
     """
 
     def __init__(self, key: bytes) -> None:
-        self._encryptor = Cipher(algorithms.AES(key), modes.ECB()).encryptor()
         self._used_tweaks = 0
+        self._use_key(key)
+
+    def renew_key(self) -> None:
+        """Change to the next AES key. Keys are public, so both parties derive it without a message."""
+        self._use_key(sha256(self._key).digest()[:KEY_BYTES])
+
+    def _use_key(self, key: bytes) -> None:
+        self._key, self._encryptor = key, Cipher(algorithms.AES(key), modes.ECB()).encryptor()
 
     def permute(self, blocks: Array) -> Array:
         """Return the AES encryption of each block of an array (..., 2)."""

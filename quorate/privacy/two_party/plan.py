@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import DataError, RunError
 from quorate.privacy.private_prediction import layers
+from quorate.privacy.private_prediction.conversion import convert_model
 from quorate.privacy.private_prediction.layers import AvgPool, Flatten, MaxPool, Plain, ReLU, Weights, Window
 from quorate.privacy.private_prediction.ring import FRACTION, encode
 from quorate.privacy.two_party.products import Product
@@ -118,6 +119,7 @@ def plan_model(model: nn.Module, shape: tuple[int, ...], largest_input: float) -
     Raises:
         RunError: if a layer is not supported, or its weights are too large or not finite.
     """
+    model = convert_model(model, shape)
     parts = layers.of(model, owner=True)
     for name, parameter in model.named_parameters():
         if not bool((parameter.detach().double().abs() < 2.0**30).all()):  # larger ones can't be encoded

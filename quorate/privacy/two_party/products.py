@@ -81,6 +81,7 @@ def multiply_as_owner(sender: Sender, product: Product, matrix: Array, signs: Ar
         tile = signs[rows, columns]
         labels = sender.transfer((product.input_bits, tile.size))
         for place, bits, size in product.digits():
+            sender.hasher.renew_key()
             seeds = _build_trees(sender, labels[place : place + bits])
             total, weighted = _sum_streams(sender.hasher, seeds, (*tile.shape, product.width), size)
             is_highest = place + bits == product.input_bits
@@ -99,6 +100,7 @@ def multiply_as_client(receiver: Receiver, product: Product, numbers: Array) -> 
         labels = receiver.transfer(1 - path)
         yield
         for place, bits, size in product.digits():
+            receiver.hasher.renew_key()
             seeds = _rebuild_trees(receiver, labels[place : place + bits], path[place : place + bits])
             total, weighted = _sum_streams(receiver.hasher, seeds, (*tile.shape, product.width), size)
             total += _read_numbers(receiver.channel, total.shape, size)

@@ -44,6 +44,7 @@ def predict_as_client(receiver: Receiver, plan: Plan, x: Tensor) -> Steps[Tensor
         bits = _share_bits(stage, rows)
         own = receiver.transfer(bits)
         yield
+        receiver.hasher.renew_key()
         word = _run_selections(gates, stage, own, gates.constant(bits))
         if stage is not plan.stages[-1]:
             word, in_range = _narrow(gates, word, in_range)
@@ -71,6 +72,7 @@ def predict_as_owner(sender: Sender, plan: Plan, count: int) -> Steps[None]:
             rows += _unsigned(stage.weights.bias)
         bits = _share_bits(stage, rows + (1 << (stage.fraction - 1)))  # so that truncation rounds to the nearest
         yield
+        sender.hasher.renew_key()
         word = _run_selections(gates, stage, sender.transfer(bits.shape), gates.constant(bits))
         if stage is not plan.stages[-1]:
             word, in_range = _narrow(gates, word, in_range)

@@ -20,8 +20,10 @@ from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.privacy.private_prediction import layers, protocol
 from quorate.privacy.private_prediction.comparisons import Rounds
+from quorate.privacy.private_prediction.conversion import convert_model
 from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, described, from_description
 from quorate.privacy.private_prediction.shares import KEY_BYTES, Dealer, Holder, Stream
+from quorate.programs.private_prediction.client_inputs import Encoder, announce_schema, prepare_inputs, send_schema
 
 CLIENT, FIRST, SECOND, OWNER = range(4)
 RANKS = 4
@@ -33,7 +35,7 @@ MAX_INPUTS = 1 << 24
 MAX_NUMBERS = 1 << 27
 """The largest number of values in a batch of inputs."""
 _DESCRIPTION = Ragged(
-    torch.empty(*sizes, dtype=torch.int64, device="meta") for sizes in ((MAX_LAYERS, FIELDS), (4,), (1,))
+    torch.empty(*sizes, dtype=torch.int64, device="meta") for sizes in ((MAX_LAYERS, FIELDS), (4,), (2,))
 )
 
 
@@ -60,25 +62,28 @@ class Offer:
     """A model, as its owner offers it.
 
     Args:
-        model: sequential and trained.
+        model: A trained, sequential classifier. A single output is taken for the logit of class 1, or after a final
+            `Sigmoid` for its probability.
         shape: of one input.
         batch: inputs that are computed together by the three-party protocol.
         largest_input: The largest magnitude among the model's usual inputs. The two-party protocol takes inputs below
             128 if it is at most 16, and otherwise below 2048, which costs more.
+        schema: A description of how inputs are encoded, which the client receives; None: nothing is shared.
     """
 
     model: nn.Module
     shape: tuple[int, ...]
     batch: int = 100
     largest_input: float = 1.0
+    schema: bytes | None = None
 
 
-async def private_prediction(node: Node, given: Offer | Tensor | None = None) -> Outcome:
+async def private_prediction(node: Node, given: Offer | Tensor | Encoder | None = None) -> Outcome:
     """Predict the classes of the client's inputs.
 
     Args:
         node: rank 0 is the client, 1 and 2 are the servers, and 3 is the model's owner.
-        given: the owner's model, or the client's inputs (n, ...); None for a server.
+        given: the owner's model, or the client's inputs (n, ...) or their encoder; None for a server.
 
     Raises:
         RunError: if there are not four ranks, or a layer is not supported.
@@ -92,8 +97,9 @@ async def private_prediction(node: Node, given: Offer | Tensor | None = None) ->
     _, received = await node.recv(OWNER, _DESCRIPTION, MODEL)
     parts, shape, batch = _checked(received)
     if node.rank == CLIENT:
-        assert isinstance(given, Tensor)
-        return await _client(node, given, shape, batch)
+        assert given is not None
+        assert not isinstance(given, Offer)
+        return await _client(node, await prepare_inputs(node, OWNER, received[2], given), shape, batch)
     return await _server(node, parts, _shapes(await receive_count(node), shape, batch))
 
 
@@ -134,9 +140,12 @@ async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> 
 
 
 async def _owner(node: Node, offer: Offer) -> Outcome:
-    parts, sides = layers.of(offer.model, owner=True), torch.tensor(offer.shape, dtype=torch.int64)
+    parts = layers.of(convert_model(offer.model, offer.shape), owner=True)
+    sides = torch.tensor(offer.shape, dtype=torch.int64)
     for rank in (CLIENT, FIRST, SECOND):
-        await node.send(rank, Ragged((described(parts), sides, torch.tensor([offer.batch]))), MODEL)
+        sizes = announce_schema(offer.batch, offer.schema if rank == CLIENT else None)
+        await node.send(rank, Ragged((described(parts), sides, sizes)), MODEL)
+    await send_schema(node, CLIENT, offer.schema)
     shapes = _shapes(await receive_count(node), offer.shape, offer.batch)
     _, (of_client,) = await node.recv(CLIENT, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
     keys = draw_key(node, "first server"), draw_key(node, "second server")

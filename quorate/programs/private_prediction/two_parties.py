@@ -15,12 +15,20 @@ from quorate.core.errors import DataError, RunError
 from quorate.core.messages import RAGGED_BYTES, Ragged
 from quorate.core.node import Node
 from quorate.privacy.private_prediction import layers
+from quorate.privacy.private_prediction.conversion import convert_model
 from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, described, from_description
 from quorate.privacy.private_prediction.shares import Stream
 from quorate.privacy.two_party.channel import Channel, Steps
 from quorate.privacy.two_party.plan import Plan, plan_layers, plan_model, require_inputs
 from quorate.privacy.two_party.protocol import predict_as_client, predict_as_owner
 from quorate.privacy.two_party.transfer_extension import start_receiver, start_sender
+from quorate.programs.private_prediction.client_inputs import (
+    Encoder,
+    RefusedInputs,
+    announce_schema,
+    prepare_inputs,
+    send_schema,
+)
 from quorate.programs.private_prediction.roles import (
     COUNT,
     MAX_NUMBERS,
@@ -38,26 +46,12 @@ CLIENT, OWNER = range(2)
 RANKS = 2
 
 _DESCRIPTION = Ragged(
-    torch.empty(*sizes, dtype=torch.int64, device="meta") for sizes in ((MAX_LAYERS, FIELDS), (4,), (1,))
+    torch.empty(*sizes, dtype=torch.int64, device="meta") for sizes in ((MAX_LAYERS, FIELDS), (4,), (2,))
 )
 _BYTES = Ragged((torch.empty(RAGGED_BYTES, dtype=torch.uint8, device="meta"),))
 
 
-class RefusedInputs(DataError):
-    """The client's inputs don't suit the model.
-
-    The text names no value, since engines pass the reason of a failure on to the other rank.
-
-    Args:
-        reason: The error with the details, for the client only.
-    """
-
-    def __init__(self, reason: DataError) -> None:
-        super().__init__("the client has no inputs that two-party prediction with this model can take")
-        self.reason = reason
-
-
-async def two_party_prediction(node: Node, given: Offer | Tensor) -> Outcome:
+async def two_party_prediction(node: Node, given: Offer | Tensor | Encoder) -> Outcome:
     """Predict the classes of the client's inputs.
 
     An input for which a value between two layers is too large gets the class -1. Raising an error here would tell the
@@ -65,7 +59,7 @@ async def two_party_prediction(node: Node, given: Offer | Tensor) -> Outcome:
 
     Args:
         node: Rank 0, which is the client, or rank 1, which is the model's owner.
-        given: The client's inputs (n, ...), or the owner's model.
+        given: The client's inputs (n, ...) or their encoder, or the owner's model.
 
     Raises:
         RunError: if there are not two ranks, a rank brings what the other one should, or a layer is not supported.
@@ -73,15 +67,16 @@ async def two_party_prediction(node: Node, given: Offer | Tensor) -> Outcome:
     """
     if node.size != RANKS:
         raise RunError(f"two-party prediction needs {RANKS} ranks, not {node.size}", "a client, and the model's owner")
-    if node.rank == CLIENT and isinstance(given, Tensor):
-        return await _run_client(node, given.detach().cpu())
+    if node.rank == CLIENT and (isinstance(given, Tensor) or callable(given)):
+        return await _run_client(node, given)
     if node.rank == OWNER and isinstance(given, Offer):
         return await _run_owner(node, given)
     raise RunError(f"rank {node.rank} was given a {type(given).__name__}", "a tensor for rank 0, an Offer for rank 1")
 
 
-async def _run_client(node: Node, x: Tensor) -> Outcome:
-    plan = await _receive_plan(node)
+async def _run_client(node: Node, given: Tensor | Encoder) -> Outcome:
+    plan, announced = await _receive_plan(node)
+    x = await prepare_inputs(node, OWNER, announced, given)
     try:
         require_inputs(plan, x)
     except DataError as error:
@@ -97,8 +92,10 @@ async def _run_client(node: Node, x: Tensor) -> Outcome:
 
 async def _run_owner(node: Node, offer: Offer) -> Outcome:
     plan = await node.compute(plan_model, offer.model, offer.shape, offer.largest_input)
-    description = described(layers.of(offer.model, owner=False))
-    await node.send(CLIENT, Ragged((description, torch.tensor(plan.shape), torch.tensor([plan.input_bits]))), MODEL)
+    description = described(layers.of(convert_model(offer.model, offer.shape), owner=False))
+    bits = announce_schema(plan.input_bits, offer.schema)
+    await node.send(CLIENT, Ragged((description, torch.tensor(plan.shape), bits)), MODEL)
+    await send_schema(node, CLIENT, offer.schema)
     count, channel, batch = await receive_count(node), Channel(), plan.batch_size()
     sender, _ = await _run_steps(node, channel, start_sender(channel, Stream(draw_key(node, "owner"))))
     for start in range(0, count, batch):
@@ -106,13 +103,14 @@ async def _run_owner(node: Node, offer: Offer) -> Outcome:
     return Outcome()
 
 
-async def _receive_plan(node: Node) -> Plan:
+async def _receive_plan(node: Node) -> tuple[Plan, Tensor]:
+    """Return the plan, and the tensor that may announce a schema."""
     _, (rows, sides, bits) = await node.recv(OWNER, _DESCRIPTION, MODEL)
-    plan = plan_layers(from_description(rows), tuple(sides.tolist()), int(bits.sum()))
+    plan = plan_layers(from_description(rows), tuple(sides.tolist()), int(bits[:1].sum()))
     numbers = max(stage.rows * stage.product.depth for stage in plan.stages)
     if numbers > MAX_NUMBERS:
         raise RunError(f"a layer of the owner's model takes {numbers} numbers for one input, not up to {MAX_NUMBERS}")
-    return plan
+    return plan, bits
 
 
 async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, int]:

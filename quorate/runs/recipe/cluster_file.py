@@ -29,11 +29,12 @@ _NEEDED = {
 }
 
 
-def load_cluster(path: Path, size: int) -> Cluster:
+def load_cluster(path: Path, size: int, *, needs_speed: bool = True) -> Cluster:
     """Read a cluster file.
 
     Args:
         size: number of workers that it must describe.
+        needs_speed: Whether it must give `seconds_per_sample`.
 
     Raises:
         RecipeError: if it can't be read, a value is wrong, or a setting is missing for some rank.
@@ -47,7 +48,7 @@ def load_cluster(path: Path, size: int) -> Cluster:
     cluster: Cluster = checked("cluster", Cluster, whole)
     require_cluster(cluster)
     for key, example in _NEEDED.items():
-        if key in whole:
+        if key in whole or (key == "seconds_per_sample" and not needs_speed):
             continue
         described = {rank for node in cluster.node if getattr(node, key) is not None for rank in node.ranks}
         missing = [rank for rank in range(size) if rank not in described]

@@ -38,8 +38,9 @@ from quorate.network.signals import run_until_signal
 from quorate.privacy.private_prediction.protocol import require_inputs
 from quorate.privacy.two_party.plan import plan_model
 from quorate.privacy.two_party.protocol import require_classes
+from quorate.programs.private_prediction.client_inputs import Encoder, RefusedInputs
 from quorate.programs.private_prediction.roles import CLIENT, Offer, Outcome, private_prediction
-from quorate.programs.private_prediction.two_parties import RefusedInputs, two_party_prediction
+from quorate.programs.private_prediction.two_parties import two_party_prediction
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.rank_recorders import NoRecorder
 from quorate.serving.prediction_protocols import PredictionProtocol
@@ -50,7 +51,7 @@ _TWO, _THREE = PredictionProtocol.TWO_PARTY, PredictionProtocol.THREE_PARTY
 _NOTHING = sha256().hexdigest()  # in place of a trained model's hash
 _PURPOSES = {
     _THREE: {"private_prediction": sha256(b"1").hexdigest()},
-    _TWO: {"private_prediction": sha256(b"two-party 1").hexdigest()},
+    _TWO: {"private_prediction": sha256(b"two-party 2").hexdigest()},
 }
 """What participants must agree on, in place of a recipe's hashes."""
 _EXIT_SECONDS = 5.0  # for the thread of a failed prediction to end
@@ -120,7 +121,7 @@ async def relay_once(
 
 def take_part(
     bundle: Path,
-    given: Offer | Tensor | None = None,
+    given: Offer | Tensor | Encoder | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
     protocol: PredictionProtocol = _THREE,
@@ -129,7 +130,7 @@ def take_part(
 
     Args:
         bundle: the client's.
-        given: the owner's model, or the client's inputs (n, ...); None for a server.
+        given: the owner's model, or the client's inputs (n, ...) or their encoder; None for a server.
         give_up: seconds without contact with the relay after which to stop; None: never.
         protocol: The protocol, which the relay and all participants must agree on.
 
@@ -144,7 +145,7 @@ def take_part(
 
 async def participate(
     identity: ClientIdentity,
-    given: Offer | Tensor | None = None,
+    given: Offer | Tensor | Encoder | None = None,
     *,
     settings: FederationSettings | None = None,
     give_up: float | None = None,
@@ -155,14 +156,14 @@ async def participate(
     require_role(identity.number, given, protocol)
     if isinstance(given, Tensor):
         require_inputs(given)  # before others could receive the reason
-    elif given is not None and protocol is _TWO:
+    elif isinstance(given, Offer) and protocol is _TWO:
         plan_model(given.model, given.shape, given.largest_input)  # the same for the owner's reasons
     settings, outcomes, refusals = settings or FederationSettings(), list[Outcome](), list[RefusedInputs]()
 
     async def predict(node: RelayNode) -> Outcome:
-        if protocol is _THREE or given is None:
-            return await private_prediction(node, given)
         try:
+            if protocol is _THREE or given is None:
+                return await private_prediction(node, given)
             return await two_party_prediction(node, given)
         except RefusedInputs as error:
             refusals.append(error)
@@ -199,7 +200,7 @@ async def participate(
     return outcomes[0]
 
 
-def require_role(number: int, given: Offer | Tensor | None, protocol: PredictionProtocol = _THREE) -> None:
+def require_role(number: int, given: Offer | Tensor | Encoder | None, protocol: PredictionProtocol = _THREE) -> None:
     """Refuse a participant that brings something else than its role needs.
 
     Raises:
@@ -210,7 +211,7 @@ def require_role(number: int, given: Offer | Tensor | None, protocol: Prediction
     if number > last:
         raise RunError(f"client {number} has no role in a {protocol} prediction, which clients 0 to {last} have")
     kind, option = needed.get(number, (type(None), "neither --inputs nor --model"))
-    if not isinstance(given, kind):
+    if not (isinstance(given, kind) or (number == CLIENT and callable(given))):
         if number == 1 and protocol is _THREE and isinstance(given, Offer):
             option += f"; or --protocol {_TWO}, in which it is the model's owner"
         raise RunError(f"client {number} of this federation is {ROLES[-1 if number == last else number]}", option)

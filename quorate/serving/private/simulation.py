@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from dataclasses import dataclass
+from itertools import zip_longest
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +15,7 @@ from quorate.core.units import size
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.privacy.private_prediction import layers
+from quorate.privacy.private_prediction.conversion import choose_classes, convert_model, ends_with_sigmoid
 from quorate.privacy.private_prediction.protocol import LIMIT, require_inputs
 from quorate.privacy.private_prediction.rounding import compute_rounded_outputs
 from quorate.privacy.two_party import plan as two_party_plan
@@ -23,6 +25,7 @@ from quorate.programs.private_prediction.roles import CLIENT, FIRST, OWNER, RANK
 from quorate.runs import run_folder
 from quorate.runs.final_model import Final
 from quorate.serving.prediction_protocols import PredictionProtocol
+from quorate.tasks import logits
 
 _NUMBERS = 1 << 20  # of the largest layer, computed together: they need some hundred MB
 _MOST = 1000
@@ -160,12 +163,44 @@ def offer(final: Final) -> Offer:
         RunError: naming a layer that is not supported, or that computes too large numbers; or if the test data
             are missing, or the protocols would change their classes.
     """
-    layers.of(final.module, owner=False)
     require_test_data(final)
     x, _ = next(iter(final.task.test.batches(_MOST)))
+    if not isinstance(x, Tensor):
+        raise RunError("private prediction takes one tensor as input, and this model takes several")
+    convert_model(final.module, x.shape[1:])
+    with torch.no_grad():
+        is_single = final.module(x[:1].clone()).numel() == 1
+    if is_single:
+        require_binary_classifier(final)
     batch = batch_size(final.module, x)
     require_same_classes(final.module, x, batch)
     return Offer(final.module, tuple(x.shape[1:]), batch, float(x.abs().max()))
+
+
+@torch.no_grad()
+def require_binary_classifier(final: Final) -> None:
+    """Refuse a model unless it has a single output that decides between two classes.
+
+    The labels must be 0 and 1, or -1 and 1. Without a final `Sigmoid`, the loss must treat the output as a logit.
+
+    Raises:
+        RunError: if the model predicts numbers.
+    """
+    x, y = next(iter(final.task.test.batches(_MOST)))
+    labels, outputs = set(y.unique().tolist()), logits(final.module(x.clone()))
+    is_binary = outputs.numel() == y.numel() == len(x) and (labels <= {0, 1} or labels <= {-1, 1})
+    if is_binary and -1 not in labels and not ends_with_sigmoid(final.module):
+        # A regression on 0 and 1 has its boundary at 0.5, not at 0. Its loss grows beyond an output of 1.
+        try:
+            near, far = (final.task.loss(torch.full_like(outputs, each), torch.ones_like(y)) for each in (1.0, 3.0))
+            is_binary = bool(far <= near)
+        except (RuntimeError, ValueError):  # the loss takes only probabilities
+            is_binary = False
+    if not is_binary:
+        raise RunError(
+            "private prediction is for models that tell classes apart, and this one predicts numbers",
+            "one output for each class, with integer labels; or one logit, with the labels 0 and 1, or -1 and 1",
+        )
 
 
 def require_test_data(final: Final) -> None:
@@ -194,12 +229,12 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
     Raises:
         RunError: if more than one input, and more than 1 % of them, get another class.
     """
-    changed, parts = 0, layers.of(model, owner=True)
+    changed, parts = 0, layers.of(convert_model(model, x.shape[1:]), owner=True)
     for part in x.split(batch):
         plain = model(part.clone())  # which may work in place
-        if plain.dim() != 2:
+        if plain.dim() != 2 and plain.numel() != len(part):
             return  # the protocols refuse such a model
-        changed += int((compute_rounded_outputs(parts, part).argmax(1) != plain.argmax(1)).sum())
+        changed += int((compute_rounded_outputs(parts, part).argmax(1) != choose_classes(model, plain)).sum())
     problem = (
         f"private prediction changes the class of {changed} of {len(x)} test inputs: it rounds weights and values to"
         " multiples of 0.000015, and runs no forward hooks"
@@ -221,10 +256,11 @@ def batch_size(model: nn.Module, x: Tensor) -> int:
         RunError: naming a layer whose outputs are too large for fixed-point numbers.
     """
     numbers = x[:1].numel()
-    for name, module in model.named_modules(remove_duplicate=False):
-        if isinstance(module, nn.Sequential):
-            continue
+    named = [each for each in model.named_modules(remove_duplicate=False) if not isinstance(each[1], nn.Sequential)]
+    for (name, module), following in zip_longest(named, [module for _, module in named[1:]]):
         x = module(x.clone())  # which may work in place
+        if isinstance(following, nn.BatchNorm1d | nn.BatchNorm2d):  # the protocols compute both as one layer
+            continue
         largest, numbers = float(x.abs().max()), max(numbers, x[:1].numel())
         if not largest < LIMIT:
             raise RunError(

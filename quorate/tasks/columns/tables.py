@@ -164,10 +164,15 @@ def _find_new_mapping(path: Path, data: Path, trained_on: str | Sequence[str], s
     """Return the mapping of new rows: the one beside them, or else that of the table on which a model was trained."""
     if read_site_file(path.parent / site):
         return find_mapping(data if data.resolve() in path.resolve().parents else path.parent, path, site)
+    return find_trained_mapping(data, trained_on, site, path.name)
+
+
+def find_trained_mapping(data: Path, trained_on: str | Sequence[str], site: str, file: str = "new.csv") -> SiteMapping:
+    """Return the mapping that a file of new rows would have beside the table on which a model was trained."""
     name = trained_on if isinstance(trained_on, str) else next(iter(trained_on), "")
     folder = Path(name).parent
     folders = sorted(data.glob(str(folder))) if set(str(folder)) & set("*?[") and not folder.is_absolute() else []
-    return find_mapping(data, next(iter(folders), data / folder) / path.name, site)
+    return find_mapping(data, next(iter(folders), data / folder) / file, site)
 
 
 def read_columns(

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from hashlib import sha256
+
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
@@ -22,6 +24,14 @@ def tmmo(block, tweak):
 
 def test_the_permutation_is_aes_of_fips_197_appendix_c1():
     assert BlockHash(KEY).permute(BLOCK).tobytes().hex() == "69c4e0d86a7b0430d8cdb78070b4c55a"
+
+
+def test_a_renewed_key_is_the_sha256_of_the_last_one():
+    hasher, key = BlockHash(KEY), KEY
+    for _ in range(2):
+        hasher.renew_key()
+        key = sha256(key).digest()[:16]
+        assert hasher.permute(BLOCK).tobytes() == BlockHash(key).permute(BLOCK).tobytes()
 
 
 def test_each_hashed_block_has_a_new_tweak_which_its_alternative_shares():

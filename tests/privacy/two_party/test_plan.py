@@ -30,7 +30,6 @@ def test_inputs_are_narrow_if_the_usual_ones_and_the_weights_are_small():
         (filled(0.0, 1e30), (4,), "`bias` is too large or not finite"),
         (filled(1.0), (5,), r"can't take values of shape \(5,\)"),
         (filled(1.0), (3, 4), r"of shape \(n, 3, 2\), not \(n, classes\)"),
-        (nn.Linear(4, 1), (4,), "not .n, classes"),
         (nn.ReLU(), (4,), "no weights"),
         (nn.Sequential(filled(1.0), nn.Tanh()), (4,), "can't compute layer 1, Tanh"),
         (nn.Sequential(nn.Conv2d(1, 1, 5), nn.Flatten()), (1, 4, 4), "can't take values"),

@@ -54,9 +54,9 @@ def test_a_layer_that_is_not_supported_is_named():
         simulate(program(nn.Sequential(nn.Linear(2, 2), nn.GELU()), randn(1, 2), (2,)), 4)
 
 
-def test_a_model_of_one_output_has_no_classes():
-    with pytest.raises(RunError, match=r"outputs are of shape \(n, 1\), not \(n, classes\)"):
-        simulate(program(nn.Linear(2, 1), randn(1, 2), (2,)), 4)
+def test_a_model_of_a_matrix_of_outputs_has_no_classes():
+    with pytest.raises(RunError, match=r"outputs are of shape \(n, 3, 1\), not \(n, classes\)"):
+        simulate(program(nn.Linear(2, 1), randn(1, 3, 2), (3, 2)), 4)
 
 
 def test_inputs_of_another_shape_are_refused():

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -13,11 +14,12 @@ from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.runs import final_model
 from quorate.serving.private import simulation
 from quorate.serving.private.simulation import batch_size
+from quorate.tasks import Data, Task
 from tests.commands import call, refusal, write_recipe
 from tests.tiny import randn
 
 THREE = ("--private", "--protocol", "three-party")
-LINKS = 'seconds_per_sample = 0.0\nuplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = 10.0\n'
+LINKS = 'uplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = 10.0\n'
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +91,9 @@ def test_slower_links_cost_time(run, tmp_path, monkeypatch, capsys):
     seconds = []
     for name in ("near", "far"):
         assert call(monkeypatch, "predict", run, *THREE, "--json", "--cluster", tmp_path / f"{name}.toml") == 0
-        seconds.append(json.loads(capsys.readouterr().out)["private"]["seconds"])
+        captured = capsys.readouterr()
+        assert "`seconds_per_sample` is not used" in captured.err
+        seconds.append(json.loads(captured.out)["private"]["seconds"])
     assert seconds[1] - seconds[0] > 8 * 20
 
 
@@ -144,9 +148,43 @@ def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_is_warned(tmp_pat
     assert call(monkeypatch, *words, "--protocol", "three-party", "--out", tmp_path / "p.csv") == 0
     assert (tmp_path / "p.csv").read_text().split() == expected
     with pytest.warns(QuorateWarning, match="must be encoded in the same way"):
-        federation_prediction._given(None, tmp_path / "run", tmp_path)
+        federation_prediction._load_offer(tmp_path / "run", tmp_path, share_columns=False)
     (tmp_path / "t.csv").rename(tmp_path / "new.csv")
     assert "--data FOLDER" in refusal(monkeypatch, capsys, *words[:2], tmp_path / "new.csv", *words[3:])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("task", "protocol"), [("logistic_regression", "two-party"), ("svm", "three-party")])
+def test_the_class_of_a_linear_model_is_the_sign_of_its_output(task, protocol, tmp_path, monkeypatch, capsys):
+    (tmp_path / "r.toml").write_text(
+        f'workers = 1\n[task]\nname = "{task}"\nfile = "generated"\nfeatures = 4\nsamples = 80\n'
+        '[program]\nname = "synchronous_sgd"\nsteps = 10\nbatch = 16\n[optimizer]\nname = "sgd"\nlr = 1.0\n'
+    )
+    assert call(monkeypatch, "run", tmp_path / "r.toml", "--out", tmp_path / "run") == 0
+    capsys.readouterr()
+    found = []
+    for options in ((), ("--private", "--protocol", protocol)):
+        assert call(monkeypatch, "predict", tmp_path / "run", "--json", *options) == 0
+        found.append(json.loads(capsys.readouterr().out))
+    plain, private = found
+    assert private["prediction"] == [int(each > 0) for each in plain["prediction"]]
+    assert private["measures"] == {"agreement": 1.0, "accuracy": plain["measures"]["accuracy"]}
+
+
+@pytest.mark.parametrize(
+    ("last", "loss", "labels", "is_accepted"),
+    [
+        (nn.Identity(), nn.BCEWithLogitsLoss(), [0.0, 1.0], True),
+        (nn.Sigmoid(), nn.BCELoss(), [0.0, 1.0], True),
+        (nn.Identity(), nn.MSELoss(), [0.0, 1.0], False),
+        (nn.Sigmoid(), nn.MSELoss(), [0.2, 0.7], False),
+    ],
+)
+def test_a_single_output_must_decide_between_two_classes(last, loss, labels, is_accepted, tmp_path):
+    model, data = nn.Sequential(nn.Linear(3, 1), last), Data(randn(2, 3), torch.tensor(labels)[:, None])
+    final = final_model.Final(model, Task(lambda: model, loss, data, data), tmp_path, None)
+    with nullcontext() if is_accepted else pytest.raises(RunError, match="predicts numbers"):
+        simulation.offer(final)
 
 
 def test_a_layer_with_too_large_outputs_is_named():

@@ -1,0 +1,122 @@
+"""How the rows of a table become a model's inputs, as JSON that the model's owner sends to a client.
+
+The schema reveals statistics of the training data: the median and the spread of each numeric column, whether it had
+missing values, and the names of categories and classes. It is sent only if the owner agrees.
+"""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import polars as pl
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from torch import Tensor
+
+from quorate.core import limits
+from quorate.core.errors import DataError, RunError
+from quorate.tasks import Task
+from quorate.tasks.columns import normal
+from quorate.tasks.columns.encoding import Feature
+from quorate.tasks.columns.settings import ColumnSettings, Kind
+from quorate.tasks.columns.site_files import read_site_file
+from quorate.tasks.columns.tables import SITE, Rows, find_trained_mapping, read_columns
+from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.readers.old_reading import use_old_reading
+from quorate.tasks.table import TableReader, encode_new_rows
+
+SHARE_FLAG = "--share-columns"
+
+
+class TableSchema(BaseModel):
+    """The description of a table's columns.
+
+    Args:
+        features: The encoding of each input column and, as the last entry, the classes.
+        settings: The entries of the owner's `site.toml` about these columns.
+        sheet: The sheet of a workbook; "": the largest visible one.
+        encoding: The encoding of a text file; "": it is detected.
+        old_reading: Whether the model was trained on a table as version 0.3 read it.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    features: tuple[Feature, ...] = Field(min_length=2, max_length=limits.COLUMNS)
+    settings: dict[str, ColumnSettings] = Field(default_factory=dict, max_length=limits.COLUMNS)
+    sheet: str = Field(default="", max_length=1000)
+    encoding: str = Field(default="", pattern=r"^[\w .-]{0,40}$")
+    old_reading: bool = False
+
+    @field_validator("features")
+    @classmethod
+    def _check_features(cls, features: tuple[Feature, ...]) -> tuple[Feature, ...]:
+        if not all(math.isfinite(each.center) and 0 < each.scale < math.inf for each in features):
+            raise ValueError("a column's center or scale is out of range")
+        if features[-1].kind != "category" or len(features[-1].categories) < 2:
+            raise ValueError("the last column has no classes")
+        return features
+
+
+def describe_table(task: Task) -> bytes:
+    """Return the schema of a task's table as JSON.
+
+    Raises:
+        RunError: if the task is not `table`, or does not predict classes.
+    """
+    reader = task.read_rows
+    if not isinstance(reader, TableReader) or not reader.features[-1].categories:
+        raise RunError(f"{SHARE_FLAG} is for runs of the task `table` that predict classes", "leave it out")
+    used = {normal(each.name) for each in reader.features}
+    written = {} if reader.data is None else find_trained_mapping(reader.data, reader.file, reader.site).settings
+    schema = TableSchema(
+        features=tuple(reader.features),
+        settings={name: each for name, each in written.items() if normal(name) in used},
+        sheet=reader.sheet,
+        encoding=reader.encoding,
+        old_reading=reader.old_reading,
+    )
+    return schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
+
+
+def read_table(path: Path, description: bytes | None) -> NewRows:
+    """Read and encode a client's table, as `quorate predict` does with the owner's run.
+
+    A `site.toml` beside the table replaces the owner's.
+
+    Args:
+        description: The JSON that the owner has sent; None if it has sent none.
+
+    Raises:
+        QuorateError: if there is no valid description, or the table does not fit it.
+    """
+    if description is None:
+        raise DataError(
+            f"`{path}` is a table, and the model's owner has not said how its columns become inputs",
+            f"ask the owner to add {SHARE_FLAG}; or give inputs that are already encoded, as .npy",
+        )
+    try:
+        schema = TableSchema.model_validate_json(description)
+    except ValidationError as error:
+        raise DataError(
+            f"the model's owner has sent an invalid description of columns: {error.errors()[0]['msg'][:200]}",
+            "use the same version on all",
+        ) from None
+    settings = read_site_file(path.parent / SITE) or schema.settings
+
+    def read(*, needed: dict[str, Kind | None]) -> Rows:
+        table, columns = read_columns(path, settings, needed, encoding=schema.encoding, sheet=schema.sheet, partly=True)
+        files = pl.zeros(len(next(iter(columns.values())).values), pl.Int64, eager=True)
+        return Rows(columns, files, [f"{path.name}: {note}" for note in table.notes])
+
+    with use_old_reading(schema.old_reading):
+        return encode_new_rows(read, schema.features)
+
+
+def require_labels(rows: NewRows, classes: Tensor) -> None:
+    """Refuse predicted classes (n,) for which the owner's schema has no label.
+
+    Raises:
+        RunError: naming the class.
+    """
+    if rows.classes is not None and int(classes.max()) >= len(rows.classes):
+        raise RunError(f"the model predicts class {int(classes.max())}, but its owner has named {len(rows.classes)}")
