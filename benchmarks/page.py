@@ -65,7 +65,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
     ),
     "Proofs and audits": (
         *("proofs", "forgeries", "rounding", "fuzz_proofs", "audits"),
-        *("encrypted_forgeries", "encrypted_costs"),
+        *("encrypted_forgeries", "encrypted_costs", "encrypted_hospitals"),
     ),
     "Privacy": (
         *(
