@@ -6,6 +6,7 @@ something for the server, so an attack on the opening of sums can't reach the ro
 
 from __future__ import annotations
 
+import hashlib
 import os
 from functools import cache
 from math import ceil, prod
@@ -80,13 +81,31 @@ def decode(plaintext: Any) -> Tensor:
     return torch.tensor(_load_encoder().decode_complex(plaintext), dtype=torch.complex128)
 
 
+@cache
+def derive_common_polynomials() -> Tensor:
+    """Return the second polynomials (2, 4, RING) of the two public keys, which are derived from a hash function.
+
+    They hide a query from the key holder. If it could choose them, it could read the values of a witness in the query.
+    """
+    primes = load_context().primes
+    stream = hashlib.shake_256(b"quorate encrypted proofs: common polynomials").digest(16 * prod(SECRET_KEYS))
+    numbers = (int.from_bytes(stream[start : start + 16], "little") for start in range(0, len(stream), 16))
+    residues = [number % primes[position // RING % len(primes)] for position, number in enumerate(numbers)]
+    return torch.tensor(residues).view(SECRET_KEYS)
+
+
 def make_encryptor(public_keys: Tensor, key: int) -> Any:
     """Return SEAL's encryptor for one of the two public keys.
 
     Raises:
-        DataError: if the tensor does not hold public keys.
+        DataError: if the tensor does not hold public keys with the common polynomials.
     """
     require_shape(public_keys, PUBLIC_KEYS, "public keys")
+    if not torch.equal(public_keys[:, 1], derive_common_polynomials()):
+        raise DataError(
+            "the key holder's public keys are not of the prescribed form, so they might reveal what they encrypt",
+            "begin a new run, with a `key_holder` that you trust in `secure_aggregation`",
+        )
     context = load_context()
     return context.seal.Encryptor(context.context, context.to_public_key(public_keys[key]))
 

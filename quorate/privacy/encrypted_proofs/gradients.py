@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor
 
@@ -26,17 +28,20 @@ def compute_gradient(circuit: Circuit, network: Network, parameters: Tensor, bat
     signs = network.output_signs[:, None]
     weight, bias = signs.T @ weight, signs.T @ bias
     errors = _differentiate_loss(circuit, network, circuit.matmul(features, weight.T) + bias, targets)
-    errors = errors * (network.loss_factor / len(batch))
+    # The mean is taken in two halves. A sum over b rows multiplies a forger's error in its factors by up to sqrt(b),
+    # which the second half takes back. The first keeps the products small, and with them the noise of an honest check.
+    root = math.sqrt(len(batch))
+    errors = errors * (network.loss_factor / root)
 
     if not hidden_layers:
-        return network.join_parameters([(signs * circuit.sum_rows(errors, batch)[:, :-1], signs[:, 0] * errors.sum())])
-    hidden_errors = circuit.multiply(circuit.multiply(errors, weight), slopes)
-    return network.join_parameters(
-        [
+        layers = [(signs * circuit.sum_rows(errors, batch)[:, :-1], signs[:, 0] * errors.sum())]
+    else:
+        hidden_errors = circuit.multiply(circuit.multiply(errors, weight), slopes)
+        layers = [
             (circuit.sum_rows(hidden_errors, batch)[:, :-1], hidden_errors.sum(0)),
             (signs * circuit.matmul(errors.T, features), signs[:, 0] * errors.sum()),
         ]
-    )
+    return network.join_parameters(layers) / root
 
 
 def _activate(circuit: Circuit, network: Network, x: Tensor) -> tuple[Tensor, Tensor]:

@@ -11,6 +11,7 @@ from functools import reduce
 from math import prod
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -26,13 +27,14 @@ from quorate.privacy.encrypted_proofs.ckks import (
     compute_constant_coefficient,
     count_blocks,
     decode,
+    derive_common_polynomials,
     draw_secret_normal,
     encode,
     load_context,
     require_shape,
 )
 
-_MAX_ROUNDING = 32.0  # root mean square of the coefficients of a rescaled zero; its expected value is 21.3
+_MAX_ROUNDING = 32.0  # root mean square of the coefficients of a rescaled zero; its expected value is 21.4
 _FLOOD = 2.0**54
 """The standard deviation in each slot of the noise that hides the secret key in an opening (Li and Micciancio, 2021):
 2^43 times the noise of an encryption, and 2^-6 of the grid of updates."""
@@ -48,7 +50,7 @@ class Query(NamedTuple):
             this coefficient, which is the result of the check.
         limit: The largest absolute result (1,) that passes.
         sizes: Ciphertexts (1 + count, 2, 1, RING) of a random combination of rows and witness, and of each block of the
-            update. They are divided by 2^120, so that only rounding noise is left of honest values.
+            update. They are divided by 2^120, so that only noise is left of honest values.
     """
 
     polynomials: Tensor
@@ -71,11 +73,17 @@ def generate_keys() -> tuple[Tensor, bytes]:
     """Return the two public keys, in the shape `PUBLIC_KEYS`, and the secret keys; from the system's generator."""
     context = load_context()
     public_keys, secret_keys = [], []
-    for _ in (ROWS_KEY, UPDATES_KEY):
+    primes = np.array(context.primes, dtype=object)[:, None]  # Python's integers, since products exceed 64 bits
+    for common in derive_common_polynomials():
         generator, public_key = context.seal.KeyGenerator(context.context), context.seal.PublicKey()
         generator.create_public_key(public_key)
-        public_keys.append(context.to_tensor(public_key))
         secret_keys.append(context.to_tensor(generator.secret_key()))
+        # SEAL's key is (noise - second * secret, second); this one has the same noise and secret.
+        first, second, secret, wanted = (
+            each.numpy().astype(object) for each in (*context.to_tensor(public_key), secret_keys[-1], common)
+        )
+        first = (first + (second - wanted) * secret) % primes
+        public_keys.append(torch.stack([torch.from_numpy(first.astype(np.int64)), common]))
     return torch.stack(public_keys), torch.stack(secret_keys).numpy().tobytes()
 
 

@@ -35,6 +35,7 @@ from quorate.privacy.encrypted_proofs.statement import (
 from quorate.privacy.encrypted_proofs.verifier import compute_tolerance
 
 _MARGIN = 10  # standard deviations of an honest check that must fit into the tolerance
+_TRIALS = 4  # checks whose noise is estimated; in a single one, the coefficients of a large value may cancel
 _SCALE_HINT = "standardise the columns and the target, or lower the learning rate"
 
 
@@ -90,10 +91,7 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
     """
     require_table(table)
     generator = torch.Generator().manual_seed(0)
-    with torch.inference_mode(False), torch.enable_grad():
-        circuit = Circuit(table, lambda shape: 2.0 * torch.randint(2, shape, generator=generator) - 1, has_values=True)
-        update = run_training(circuit, statement).detach()
-        circuit.total.backward()
+    circuit, update = _run_plain_check(statement, table, generator)
     if not (largest := float(update.abs().max())) <= statement.value_range:
         raise DataError(
             f"an entry of the update is too large: `value_range` is {statement.value_range:g}",
@@ -104,7 +102,9 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
             f"encrypted proofs support logits up to {MAX_LOGIT:g}", f"one is {circuit.largest_logit:.3g}: {_SCALE_HINT}"
         )
     of_empty_slots = NOISE * math.sqrt(2 * SLOTS * sum(statement.counts))
-    if not _MARGIN * math.hypot(_estimate_noise(circuit), of_empty_slots) <= compute_tolerance(statement):
+    others = (_run_plain_check(statement, table, generator)[0] for _ in range(_TRIALS - 1))
+    noise = max(_estimate_noise(circuit), *map(_estimate_noise, others))
+    if not _MARGIN * math.hypot(noise, of_empty_slots) <= compute_tolerance(statement):
         raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
     left, right = _collect_factors(circuit)
     table_factors = flatten_all([each.factor for each in circuit.table_products])
@@ -125,6 +125,15 @@ def encrypt_proof(statement: Statement, witness: Witness, loss: float, public_ke
         encrypt(split_blocks((values / GRID).round() * GRID), public_keys, UPDATES_KEY),
         encrypt(torch.cat([split_blocks(each) for each in factors]), public_keys, ROWS_KEY),
     )
+
+
+def _run_plain_check(statement: Statement, table: Tensor, generator: torch.Generator) -> tuple[Circuit, Tensor]:
+    """Return the circuit of a training, with the coefficients of a random check, and the update (d,)."""
+    with torch.inference_mode(False), torch.enable_grad():
+        circuit = Circuit(table, lambda shape: torch.randn(shape, generator=generator), has_values=True)
+        update = run_training(circuit, statement).detach()
+        circuit.total.backward()
+    return circuit, update
 
 
 def _collect_factors(circuit: Circuit) -> tuple[Tensor, Tensor]:

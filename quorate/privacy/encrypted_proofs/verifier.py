@@ -43,6 +43,7 @@ from quorate.privacy.encrypted_proofs.key_holder import Query
 from quorate.privacy.encrypted_proofs.statement import MAX_LOSS, Proof, Statement, add_loss, run_training
 
 _TOLERANCE_FACTOR = 100  # times the noise of a check whose coefficients and values are all 1
+_DITHER = 2.0**127  # the scale at which normal slots give coefficients with the standard deviation 2 * 2^120
 
 
 class _Coefficients(NamedTuple):
@@ -87,11 +88,8 @@ def make_query(statement: Statement, rows: Tensor, proof: Proof, public_keys: Te
         )
         results = _evaluate(coefficients, table, witness), of_update
         main, other = (_shorten(each, encryptor, 1) for each, encryptor in zip(results, encryptors, strict=True))
-        mixed = [*table, *witness]
-        scalars = (draw_secret_integers(len(mixed)) + 2**52).tolist()
-        combination = _add_all(_weigh(each, float(scalar), 1.0) for each, scalar in zip(mixed, scalars, strict=True))
-        sizes = [_shorten(combination, encryptors[ROWS_KEY], 2)]
-        sizes += [_shorten(each, encryptors[UPDATES_KEY], 2) for each in update]
+        sizes = [_reduce_to_size(_combine([*table, *witness]), encryptors[ROWS_KEY])]
+        sizes += [_reduce_to_size(each, encryptors[UPDATES_KEY]) for each in update]
     except RuntimeError as error:  # e.g. ciphertexts that cancel each other, and so hide nothing
         raise DataError(f"the ciphertexts of a proof can't be evaluated: {error}") from error
 
@@ -205,6 +203,26 @@ def _add_all(terms: Iterable[Any]) -> Any:
     for term in iterator:
         load_context().evaluator.add_inplace(total, term)
     return total
+
+
+def _combine(ciphertexts: Sequence[Any]) -> Any:
+    """Return the sum of ciphertexts, each times a secret random integer in [2^52, 2^53)."""
+    scalars = (draw_secret_integers(len(ciphertexts)) + 2**52).tolist()
+    return _add_all(_weigh(each, float(scalar), 1.0) for each, scalar in zip(ciphertexts, scalars, strict=True))
+
+
+def _reduce_to_size(ciphertext: Any, encryptor: Any) -> Tensor:
+    """Return the residues of a ciphertext divided by 2^120, with noise that is larger than the step of the rounding.
+
+    Without the noise, a key holder could choose a public key that puts each coefficient halfway between two steps. The
+    direction of the rounding would then tell it the signs of the plaintext's coefficients.
+    """
+    context = load_context()
+    noise = encode(torch.view_as_complex(draw_secret_normal((SLOTS, 2))), _DITHER)
+    noise.scale = ciphertext.scale
+    noisy = context.seal.Ciphertext()
+    context.evaluator.add_plain(ciphertext, noise, noisy)
+    return _shorten(noisy, encryptor, 2)
 
 
 def _shorten(ciphertext: Any, encryptor: Any, primes: int) -> Tensor:

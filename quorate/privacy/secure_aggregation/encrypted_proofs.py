@@ -61,6 +61,7 @@ class EncryptedProofs:
             " its upload has passed",
             holder: "each client's number of rows, and the result of each check; of a forged upload, its error",
             "key holder with the server": "each client's rows and updates: these two must not collude",
-            "a server that lies": "one bit for each upload, about anything that is encrypted",
-            "one client with a server that lies": "each client's update, but not its rows",
+            "a server that lies": "a client's update, as the difference of two sums; one bit for each upload, about"
+            " anything that is encrypted",
+            "one client with a server that lies": "every update, but not the key of rows",
         }

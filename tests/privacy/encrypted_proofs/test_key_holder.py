@@ -1,3 +1,5 @@
+import math
+
 import pytest
 import torch
 
@@ -53,3 +55,30 @@ def test_the_sizes_in_a_query_are_rounding_noise(keys):
         decryptor(context.context, context.to_secret_key(secret)).decrypt(context.to_ciphertext(size), plaintext)
         variance = ckks.decode(plaintext).abs().square().mean().item() / ckks.RING
         assert variance == pytest.approx((1 + 2 * ckks.RING / 3) / 12, rel=0.2)  # of rounding, with a ternary key
+
+
+def test_nobody_encrypts_with_second_polynomials_that_the_key_holder_has_chosen(keys):
+    for key in (ckks.ROWS_KEY, ckks.UPDATES_KEY):
+        chosen = keys[0].clone()
+        chosen[key, 1] = 1
+        with pytest.raises(DataError, match="not of the prescribed form"):
+            encrypt_rows(torch.ones(4, 3, dtype=torch.float64), chosen)
+
+
+def test_a_public_key_halfway_between_two_steps_of_the_rounding_does_not_reveal_the_update(keys):
+    """Without the verifier's noise, the estimate has a cosine of 0.99 with the update."""
+    context, chosen = ckks.load_context(), keys[0].clone()
+    half = (math.prod(context.primes[:3]) + 1) // 2 * context.primes[3]
+    chosen[:, 0] = torch.tensor([half % prime for prime in context.primes])[:, None]
+    table = torch.randn(4, 101, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    statement = Statement(Network(100, "squared"), torch.zeros(101), 4, [torch.arange(4)], [0.1], 1.0, 16.0)
+    witness = compute_witness(statement, table)
+    query = make_query(statement, encrypt_rows(table, chosen), encrypt_proof(statement, witness, 0.5, chosen), chosen)
+    size = context.to_ciphertext(query.sizes[1])
+    context.evaluator.transform_from_ntt_inplace(size)
+    offsets = 2 * context.to_tensor(size)[0, 0] - context.primes[0]
+    signs = torch.where(offsets.abs() < 100, offsets.sign(), 0).double()
+    slots = [pow(3, slot, 2 * ckks.RING) for slot in range(101)]
+    estimate = torch.fft.ifft(signs, 2 * ckks.RING)[slots].real
+    assert signs.abs().mean() > 0.4
+    assert torch.cosine_similarity(estimate, witness.update, 0).abs() < 0.6

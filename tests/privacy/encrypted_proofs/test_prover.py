@@ -7,6 +7,7 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError
+from quorate.privacy.encrypted_proofs.circuit import Circuit
 from quorate.privacy.encrypted_proofs.key_holder import answer_query, read_result
 from quorate.privacy.encrypted_proofs.network import Network, describe_network
 from quorate.privacy.encrypted_proofs.prover import compute_witness, encrypt_proof, encrypt_rows
@@ -106,6 +107,25 @@ def test_an_honest_client_sends_nothing_that_might_fail(changes, factor, message
     with pytest.raises(DataError) as other:
         compute_witness(replace(statement, **changes), table * torch.tensor([1.5, 1.5, 1.0]))
     assert error.value.problem == other.value.problem  # which the server reads
+
+
+@pytest.mark.parametrize("rows", [1, 2, 3])
+@pytest.mark.parametrize("inputs", [1, 2, 3, 5])
+def test_a_large_weight_of_an_empty_column_is_refused_because_it_multiplies_noise(rows, inputs):
+    parameters, table = torch.zeros(inputs + 1), torch.ones(rows, inputs + 1, dtype=torch.float64)
+    parameters[0], table[:, 0] = 1e5, 0.0
+    statement = Statement(Network(inputs, "squared"), parameters, rows, [torch.arange(rows)], [0.1], 1.0, 16.0)
+    with pytest.raises(DataError, match="precision"):
+        compute_witness(statement, table)
+
+
+@pytest.mark.parametrize("rows", [16, 4096])
+def test_the_effect_of_a_wrong_factor_does_not_grow_with_the_batch(monkeypatch, rows):
+    statement = Statement(Network(1, "logistic"), torch.zeros(2), rows, [torch.arange(rows)], [1.0], 1.0, 16.0)
+    table, sum_rows = torch.ones(rows, 2, dtype=torch.float64), Circuit.sum_rows
+    honest = compute_witness(statement, table).update
+    monkeypatch.setattr(Circuit, "sum_rows", lambda self, x, batch: sum_rows(self, x + 1e-3 / rows**0.5, batch))
+    assert (compute_witness(statement, table).update - honest).norm().item() == pytest.approx(1e-3)
 
 
 @pytest.mark.parametrize(("bias", "is_near"), [(0.0, False), (1e-7, True), (0.1, False)])
