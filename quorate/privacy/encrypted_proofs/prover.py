@@ -35,7 +35,7 @@ from quorate.privacy.encrypted_proofs.statement import (
 from quorate.privacy.encrypted_proofs.verifier import compute_tolerance
 
 _MARGIN = 10  # standard deviations of an honest check that must fit into the tolerance
-_TRIALS = 4  # checks whose noise is estimated; in a single one, the coefficients of a large value may cancel
+_LEAST_STEPS = 4  # over which noise is estimated; in a single step, the coefficients of a large value may cancel
 _SCALE_HINT = "standardise the columns and the target, or lower the learning rate"
 
 
@@ -102,8 +102,9 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
             f"encrypted proofs support logits up to {MAX_LOGIT:g}", f"one is {circuit.largest_logit:.3g}: {_SCALE_HINT}"
         )
     of_empty_slots = NOISE * math.sqrt(2 * SLOTS * sum(statement.counts))
-    others = (_run_plain_check(statement, table, generator)[0] for _ in range(_TRIALS - 1))
-    noise = max(_estimate_noise(circuit), *map(_estimate_noise, others))
+    noise = _estimate_noise(circuit)
+    for _ in range((_LEAST_STEPS - 1) // max(1, len(statement.batches))):
+        noise = max(noise, _estimate_noise(_run_plain_check(statement, table, generator)[0]))
     if not _MARGIN * math.hypot(noise, of_empty_slots) <= compute_tolerance(statement):
         raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
     left, right = _collect_factors(circuit)
