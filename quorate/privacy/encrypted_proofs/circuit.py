@@ -62,7 +62,7 @@ class Circuit:
         table_products: The variables of all multiplications with the whole table.
         total: The random linear combination of all equations so far.
         largest_logit: The largest absolute argument of `sigmoid`.
-        is_near_kink: Whether an argument of `relu` was not 0, but within the rounding errors of float32 of it.
+        is_near_kink: Whether an argument of `relu` was 0, up to the rounding errors of float32.
     """
 
     def __init__(self, table: Tensor, draw: Callable[[tuple[int, ...]], Tensor], has_values: bool) -> None:
@@ -154,7 +154,7 @@ class Circuit:
 
     def relu(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return ReLU and its derivative: a bit b such that 2 b x - x, the absolute value, is not negative."""
-        self.is_near_kink |= bool(((x != 0) & (x.abs() < _KINK)).any())
+        self.is_near_kink |= bool((x.abs() < _KINK).any())  # at 0 itself, `relu` and `clamp` differ
         bit, copy, output = self._allocate((x > 0).double(), x)
         self.require_zero(copy - x)
         self.require_zero(self.multiply(bit, bit) - bit)

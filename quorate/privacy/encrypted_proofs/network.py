@@ -35,6 +35,7 @@ LOSSES: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 """The loss of each row. The targets of two classes are -1 and 1."""
 _PROBE_ROWS = 16
 _FAR = 2.0**30  # an output or target at which a slope differs by many digits from that at 0
+_SATURATED = 16.0  # a row's logistic loss beyond which the gradient of `nn.Sigmoid` with `nn.BCELoss` vanishes
 _DIGITS = 12  # of what is measured on a task, so that all machines find the same numbers
 
 
@@ -136,7 +137,17 @@ def describe_network(task: Task) -> Network:
         for network, labels in _list_candidates(probe, layers, task.l2):
             if probe.matches(network, labels):
                 return network
-    raise _refuse("the task's gradients are not those of a supported activation and loss")
+    raise _refuse(_explain_mismatch(model))
+
+
+def _explain_mismatch(model: nn.Module) -> str:
+    """Return the likely reason why a model with supported layers has the gradients of no supported network."""
+    if any(isinstance(each, nn.Dropout) and each.p for each in model.modules()):
+        return "it has dropout"
+    return (
+        "the task's gradients are not those of a supported activation and loss: the mean of the squared error, hinge,"
+        " squared hinge or cross-entropy, without weights or label smoothing"
+    )
 
 
 def _refuse(reason: str) -> RecipeError:
@@ -158,10 +169,10 @@ def _find_layers(model: nn.Module) -> list[nn.Linear]:
         raise _refuse("it has parameters or buffers outside of `nn.Linear` layers")
     if not all(each.requires_grad for each in model.parameters()):
         raise _refuse("some of its parameters are frozen")
+    if len(layers) == 2 and layers[0].out_features != layers[1].in_features:
+        raise _refuse("its second layer does not follow the first; define them in the order in which they are applied")
     if layers[-1].out_features > 2:
         raise _refuse(f"it has {layers[-1].out_features} outputs")
-    if len(layers) == 2 and layers[0].out_features != layers[1].in_features:
-        raise _refuse("its second layer does not follow the first")
     return layers
 
 
@@ -202,6 +213,9 @@ class _Probe:
             parameters = size * torch.randn(network.size, dtype=torch.float64)
             x = size * torch.randn(rows, network.inputs, dtype=torch.float64) * min(1.0, 4 / network.inputs**0.5)
             y = torch.tensor(labels, dtype=torch.float64)[torch.arange(rows) % len(labels)]
+            if network.loss == "logistic":
+                losses = torch.stack([network.compute_loss(parameters, row[None]) for row in network.encode_rows(x, y)])
+                y = torch.where(losses > _SATURATED * network.loss_factor, sum(labels) - y, y)
             found = self.compute_gradient(parameters, x, y)
             loss = network.compute_loss(parameters.requires_grad_(), network.encode_rows(x, y))
             (expected,) = torch.autograd.grad(loss, parameters)

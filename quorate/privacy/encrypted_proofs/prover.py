@@ -106,7 +106,10 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
     for _ in range((_LEAST_STEPS - 1) // max(1, len(statement.batches))):
         noise = max(noise, _estimate_noise(_run_plain_check(statement, table, generator)[0]))
     if not _MARGIN * math.hypot(noise, of_empty_slots) <= compute_tolerance(statement):
-        raise DataError("the values of this training are too large for the precision of encrypted proofs", _SCALE_HINT)
+        raise DataError(
+            "the values of this training are too large for the precision of encrypted proofs",
+            f"use fewer local steps (`epochs` and `batch` in [program]) or less `momentum`, {_SCALE_HINT}",
+        )
     left, right = _collect_factors(circuit)
     table_factors = flatten_all([each.factor for each in circuit.table_products])
     return Witness(update, left, right, table_factors, circuit.is_near_kink)

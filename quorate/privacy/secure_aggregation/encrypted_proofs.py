@@ -57,8 +57,8 @@ class EncryptedProofs:
         """Return what the server, the key holder and colluding parties can read."""
         holder = f"key holder (client {self.key_holder})"
         return {
-            "server": "the weighted sum of a round's updates and losses; of each client, its number of rows and whether"
-            " its upload has passed",
+            "server": "the weighted sum of a round's updates and losses; of each client, its number of rows, whether"
+            " its upload has passed, and whether it stops because its values are out of range",
             holder: "each client's number of rows, and the result of each check; of a forged upload, its error",
             "key holder with the server": "each client's rows and updates: these two must not collude",
             "a server that lies": "a client's update, as the difference of two sums; one bit for each upload, about"

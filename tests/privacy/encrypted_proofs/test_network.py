@@ -58,6 +58,13 @@ def test_one_logit_with_binary_cross_entropy_is_logistic_regression():
     assert describe_network(task) == Network(3, "logistic", target_scale=2.0, target_shift=-1.0)
 
 
+@pytest.mark.parametrize("inputs", [3, 5, 30])
+def test_a_sigmoid_with_binary_cross_entropy_is_logistic_regression(inputs):
+    data = torch.zeros(4, inputs), torch.ones(4, 1)
+    task = Task(lambda: nn.Sequential(nn.Linear(inputs, 1), nn.Sigmoid()), nn.BCELoss(), data, data)
+    assert describe_network(task) == Network(inputs, "logistic", target_scale=2.0, target_shift=-1.0)
+
+
 @pytest.mark.parametrize(
     "task",
     [
@@ -78,6 +85,18 @@ def test_other_models_and_losses_are_refused_with_a_pointer_to_audits(task):
     with pytest.raises(RecipeError, match="encrypted proofs can't check this model") as error:
         describe_network(task)
     assert "audits" in error.value.hint
+
+
+@pytest.mark.parametrize(
+    ("task", "why"),
+    [
+        (make_task(make_hidden(nn.ReLU(), nn.Dropout(0.1))), "it has dropout"),
+        (make_task(lambda: nn.ModuleList([nn.Linear(5, 1), nn.Linear(3, 5)])), "in the order in which they are"),
+    ],
+)
+def test_a_refusal_names_what_to_change(task, why):
+    with pytest.raises(RecipeError, match=why):
+        describe_network(task)
 
 
 def test_a_label_of_a_third_class_is_refused():

@@ -128,7 +128,7 @@ def test_the_effect_of_a_wrong_factor_does_not_grow_with_the_batch(monkeypatch, 
     assert (compute_witness(statement, table).update - honest).norm().item() == pytest.approx(1e-3)
 
 
-@pytest.mark.parametrize(("bias", "is_near"), [(0.0, False), (1e-7, True), (0.1, False)])
+@pytest.mark.parametrize(("bias", "is_near"), [(0.0, True), (1e-7, True), (0.1, False)])
 def test_an_input_at_the_kink_of_relu_is_reported(bias, is_near):
     network = Network(1, "squared", hidden=1, biases=(True, False))
     statement = Statement(network, torch.tensor([1.0, bias, 1.0]), 1, [torch.arange(1)], [0.1], 1.0, 16.0)
