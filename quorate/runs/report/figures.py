@@ -238,10 +238,10 @@ def _rows(records: Sequence[RunRecord]) -> dict[str, list[Curve]]:
 
 
 DECILES = (("clients_worst_decile", "worst decile of clients"), ("clients_best_decile", "best decile of clients"))
-OF_FEDERATIONS = {"clients", "step_norm", "client_norm"} | {
+OF_FEDERATIONS = {"clients", "step_norm", "client_norm", "checked", "proof_tolerance"} | {
     f"{who}_{what}" for who in ("clients", "alone", "pooled") for what in ("mean", "worst_decile", "best_decile")
 }
-"""Metrics that have pictures of their own."""
+"""Metrics that have pictures or tables of their own."""
 KNOWN = {"step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "accuracy", "ranks"}
 
 

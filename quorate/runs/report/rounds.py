@@ -36,6 +36,7 @@ class Round:
         why: (client, reason, malicious) of refused replies and failed clients.
         up: bytes of replies.
         down: bytes of broadcasts.
+        excluded: (client, reason) of the clients that are excluded from the rest of the run.
     """
 
     number: float
@@ -43,6 +44,7 @@ class Round:
     why: tuple[tuple[int, str, bool], ...]
     up: float
     down: float
+    excluded: tuple[tuple[int, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -99,7 +101,9 @@ def _round(raw: Mapping[str, Any]) -> Round:
             why += [(_client(each["client"]), str(each["why"])[:200], each.get("hostile") is True) for each in entries]
             entries = [each["client"] for each in entries]
         fates[fate] = tuple(_client(each) for each in entries)
-    return Round(_amount(raw["round"]), fates, tuple(why), _amount(raw["bytes_up"]), _amount(raw["bytes_down"]))
+    excluded = tuple((_client(each["client"]), str(each["why"])[:200]) for each in raw["refused"] if each.get("final"))
+    up, down = _amount(raw["bytes_up"]), _amount(raw["bytes_down"])
+    return Round(_amount(raw["round"]), fates, tuple(why), up, down, excluded)
 
 
 def clients(run: Path) -> Clients | None:

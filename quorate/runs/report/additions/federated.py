@@ -18,9 +18,38 @@ def pictures(record: RunRecord) -> Iterator[Picture]:
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield the comparison with the baselines, and who could read what."""
+    """Yield excluded clients, the checks of proofs, the comparison with the baselines, and who could read what."""
+    yield _list_exclusions(record)
+    yield _summarize_proofs(record)
     yield _compared(record)
     yield _readers(record)
+
+
+def _list_exclusions(record: RunRecord) -> str:
+    """Return the clients that were excluded from the run; "" if there are none."""
+    rows = [
+        (f"client {client}", f"in round {units.count(each.number)}: {why}")
+        for each in rounds(record.folder)
+        for client, why in each.excluded
+    ]
+    return str(macros().table_section("Excluded clients", (), rows, [], "text")) if rows else ""
+
+
+def _summarize_proofs(record: RunRecord) -> str:
+    """Return the number of checked uploads and the size of a forgery that can pass; "" without encrypted proofs."""
+    points = [point for point in record.metrics if "checked" in point]
+    if not points:
+        return ""
+    checked = units.count(sum(point["checked"] for point in points))
+    rows = [("checked uploads", f"{checked} in {units.count(len(points))} recorded rounds")]
+    if tolerances := [point["proof_tolerance"] for point in points if "proof_tolerance" in point]:
+        passes = f"passes a check with a probability of about 0.8 x {max(tolerances):.2g} / e"
+        rows.append(("a forgery of length e", passes))
+    note = (
+        "Rows are proven to be those committed, not to be true. Losses are not proven, nor are uploads that were not"
+        " drawn for a check. The key holder is trusted for its verdicts. No third party has audited the method."
+    )
+    return str(macros().table_section("Encrypted proofs", (), rows, [note], "text"))
 
 
 def _compared(record: RunRecord) -> str:
