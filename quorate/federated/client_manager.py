@@ -439,7 +439,7 @@ class ClientManager:
         """Check the encrypted proofs of a round's accepted replies; reject those that fail, and return their clients.
 
         Raises:
-            RunError: If the key holder does not answer.
+            RunError: If the key holder does not answer, or too few clients are left for a sum.
         """
         assert self._proofs is not None
         rejections = await self._proofs.check(replies)
@@ -448,6 +448,7 @@ class ClientManager:
             self.client_failed(ClientFailure(reply.client, reply.round, why, malicious=is_forged))
             self._server.leave_out(reply, why)
             self._server.refuse(reply, why, malicious=is_forged, final=is_forged)
+        self._proofs.require_clients(self.excluded)
         return {each.reply.client for each in rejections}
 
     def audited(self) -> dict[str, float]:
@@ -482,7 +483,8 @@ class ClientManager:
         """Remember why a client failed, for the error that ends a run."""
         if self._accounts is not None and failure.sent_nothing:
             self._accounts.keep_charge(failure.round, failure.client)
-        self._failures = [*self._failures, f"client {failure.client}: {failure.why}"][-_REASONS:]
+        text = f"client {failure.client}: {failure.why}"
+        self._failures = [*(each for each in self._failures if each != text), text][-_REASONS:]
 
     def no_clients_left(self, rounds: int) -> NoClientsLeft:
         """Return the error that ends a run.

@@ -208,6 +208,21 @@ class ProvenRounds(SecureRounds):
                 rejections.append(Rejection(reply, _NOT_ANSWERED[Verdict(verdict)], False))
         return rejections
 
+    def require_clients(self, excluded: Collection[int]) -> None:
+        """End the run if it has too few clients for a sum without the excluded ones, so that waiting is of no use.
+
+        Raises:
+            NoClientsLeft: If so.
+        """
+        left, least = self._server.size - len(excluded), self._updates.settings.min_clients
+        if left < least:
+            named = ", ".join(f"client {client}" for client in sorted(excluded))
+            raise NoClientsLeft(
+                f"round {self._round_request.round + 1}: only {left} of {self._server.size} clients are left, and"
+                f" `min_clients` is {least}; excluded after a failed proof: {named}",
+                "begin a new run with more `workers`, or with a lower `min_clients` in [privacy]",
+            )
+
     def take_metrics(self) -> dict[str, float]:
         """Return the round's number of `checked` uploads, and the largest `proof_tolerance` of those that passed."""
         metrics, self._metrics = self._metrics, {}

@@ -20,6 +20,7 @@ from quorate.federated.local import train
 from quorate.federated.round_log import read_rounds
 from quorate.privacy.secure_aggregation import Refused
 from quorate.runs import run as runs
+from quorate.runs.report.page import write_report
 from tests.federated.encrypted_proofs.federation import simulate
 
 pytestmark = pytest.mark.integration
@@ -60,6 +61,20 @@ def test_a_forger_is_excluded_before_its_update_is_summed(tmp_path, attack, roun
     assert [each["accepted"] for each in read_rounds(tmp_path)] == [[0, 1, 2, 3]] * (round - 1) + [[0, 1, 3]] * (
         3 - round
     )
+    page = write_report([tmp_path], tmp_path / "page.html").read_text()
+    for words in ("Excluded clients", f"in round {round}: its encrypted proof has failed", "No third party"):
+        assert words in page
+
+
+def test_a_run_ends_at_once_if_exclusions_leave_too_few_clients_for_a_sum(tmp_path):
+    with pytest.raises(RunError, match=r"only 2 of 4 clients are left, .* failed proof: client 1, client 2"):
+        simulate(tmp_path, attack={"name": "sign_flip"}, adversary={"ranks": [1, 2], "knowledge": "own"})
+
+
+def test_a_client_that_crashes_is_no_forger(tmp_path):
+    attack = {"attack": {"name": "crash"}, "adversary": {"ranks": [2], "knowledge": "own"}}
+    assert not simulate(tmp_path, program={"rounds": 1}, **attack).get("excluded")
+    assert read_rounds(tmp_path)[0]["accepted"] == [0, 1, 3]
 
 
 def test_rows_are_proven_to_be_those_committed_but_not_to_be_true(tmp_path):
