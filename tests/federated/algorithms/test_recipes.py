@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import tomllib
 from pathlib import Path
 
@@ -28,9 +27,9 @@ def test_each_algorithm_has_a_recipe_of_its_name():
 
 @pytest.mark.parametrize("name", SMALL)
 def test_it_runs_on_the_simulator(name, tmp_path):
-    text = re.sub(r"(?m)^rounds = \d+$", "rounds = 3", (FOLDER / f"{name}.toml").read_text())
-    text += "\n[comparison]\nalone = false\npooled = false\n"
-    read = recipe.parse(text, name, FOLDER)
+    tables = tomllib.loads((FOLDER / f"{name}.toml").read_text())
+    tables["program"]["rounds"] = 3
+    read = recipe.resolve(tables | {"comparison": {"alone": False, "pooled": False}}, name, FOLDER)
     result = run.simulate(read, read.workers, tmp_path / "run")
     assert result["steps"] == 3
     assert result["loss"] < 2.5
