@@ -41,7 +41,7 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.auditor_keys import address_openings
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agreed, is_settled
-from quorate.runs.federation.encryption_library import add_library
+from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.handshake import (
     Log,

@@ -44,7 +44,8 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
 from quorate.runs.federation.description import expected, without_effect
-from quorate.runs.federation.encryption_library import describe_library, require_library
+from quorate.runs.federation.encryption_handshake import describe_library
+from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds

@@ -35,7 +35,8 @@ from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_of, require_common_scale
 from quorate.runs.federation.client import secrets_of
 from quorate.runs.federation.common_task import require_settled
-from quorate.runs.federation.encryption_library import add_library, describe_fallback, require_library
+from quorate.runs.federation.encryption_handshake import add_library
+from quorate.runs.federation.encryption_library import describe_fallback, require_library
 from quorate.runs.federation.handshake import (
     configuration,
     log_to_stderr,

@@ -1,0 +1,53 @@
+"""How the server and the clients of a real federation agree on the library of homomorphic encryption.
+
+A client whose recipe names no library follows a server that uses OpenFHE, and logs that. A server that uses SEAL
+refuses clients that don't report that they have it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+
+from quorate.core.log import Problem
+from quorate.engines.grpc.client_runtime import ClientRuntime
+from quorate.engines.grpc.protocol import HAS_SEAL
+from quorate.federated.client import Client
+from quorate.federated.private_updates import privacy_of
+from quorate.runs.federation.encryption_library import describe_fallback, find_protocol
+from quorate.runs.federation.handshake import request_limits
+from quorate.runs.recipe.recipe import Recipe
+
+_FOLLOWING = (
+    "the server encrypts with OpenFHE, and so does this client: one client that helps a lying server can then reveal"
+    ' updates; library = "seal" in all recipes prevents this'
+)
+
+
+def describe_library(recipe: Recipe) -> dict[str, float]:
+    """Return the facts that a server demands of its clients; {} unless it uses SEAL."""
+    protocol = find_protocol(recipe)
+    return {} if protocol is None or protocol.uses_openfhe else {HAS_SEAL: 1.0}
+
+
+def add_library(runtime: ClientRuntime, recipe: Recipe, clients: Client, log: Callable[[str], None]) -> ClientRuntime:
+    """Return a client that reports whether it has SEAL, and accepts requests of OpenFHE if its recipe allows that.
+
+    Raises:
+        RunError: if no library is installed that the recipe allows.
+    """
+    protocol, privacy = find_protocol(recipe), privacy_of(clients.uplink)
+    if protocol is None or privacy is None:
+        return runtime
+    protocol.require_installed()
+    for warning in describe_fallback(recipe):
+        log(warning)
+    runtime = replace(runtime, facts={**runtime.facts, **describe_library(recipe)})
+    if protocol.uses_openfhe or not protocol.follows_server:
+        return runtime
+    openfhe = replace(protocol, library="openfhe")
+    earlier = replace(clients, uplink=replace(clients.uplink, privacy=replace(privacy, protocol=openfhe)))
+    return replace(
+        runtime, other_limits=request_limits(earlier), on_other_limits=cache(lambda: log(Problem(_FOLLOWING)))
+    )
