@@ -87,11 +87,6 @@ class Statement:
         return CiphertextCounts(rows, count_blocks(self.network.size + 1), 2 * factors + table_factors)
 
 
-def count_ciphertexts(statement: Statement) -> CiphertextCounts:
-    """Return the numbers of ciphertexts of the rows and of a proof."""
-    return statement.counts
-
-
 def count_row_ciphertexts(network: Network, rows: int) -> int:
     """Return the number of ciphertexts of a committed table."""
     return count_blocks((network.inputs + 1) * pad_rows(rows))

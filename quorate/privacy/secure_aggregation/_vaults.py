@@ -135,12 +135,20 @@ class ClientSecrets:
 
 def identity(home: Path) -> Signer:
     """Return the identity of the client in a folder, by which others recognise it; it is created if it is missing."""
-    path = home / "identity.key"
+    return Signer(load_private_key(home / "identity.key"))
+
+
+def load_private_key(path: Path) -> bytes:
+    """Return the secret bytes in a key file, which is created if it is missing.
+
+    Raises:
+        DataError: if the file is damaged, or others can read it.
+    """
     if not path.exists():
         write_atomically(path, os.urandom(KEY_BYTES).hex().encode() + b"\n", private=True)
-        sync_folder(home)
+        sync_folder(path.parent)
     require_private(path)
     content = read_bounded(path, 4 * KEY_BYTES, "key").decode("ascii", "replace").strip()
     if len(content) != 2 * KEY_BYTES or set(content) - set("0123456789abcdef"):
         raise DataError(f"`{path}` is no key of {2 * KEY_BYTES} hexadecimal digits", "restore it from a backup")
-    return Signer(bytes.fromhex(content))
+    return bytes.fromhex(content)

@@ -104,7 +104,7 @@ class Plan:
         )
 
 
-def limit_of(bits: int) -> float:
+def compute_limit(bits: int) -> float:
     """Return the bound on the magnitude of signed fixed-point numbers of so many bits."""
     return 2.0 ** (bits - 1 - FRACTION)
 
@@ -125,7 +125,7 @@ def plan_model(model: nn.Module, shape: tuple[int, ...], largest_input: float) -
         if not bool((parameter.detach().double().abs() < 2.0**30).all()):  # larger ones can't be encoded
             raise RunError(f"the model's parameter `{name}` is too large or not finite", "train the model again")
     plan = plan_layers(parts, shape, NARROW_BITS)
-    if largest_input * _INPUT_MARGIN > limit_of(NARROW_BITS) or _can_overflow(plan.stages[0], NARROW_BITS):
+    if largest_input * _INPUT_MARGIN > compute_limit(NARROW_BITS) or _can_overflow(plan.stages[0], NARROW_BITS):
         plan = plan_layers(parts, shape, VALUE_BITS)
     for index, stage in enumerate(plan.stages):
         if _can_overflow(stage, VALUE_BITS if index else plan.input_bits):
@@ -184,7 +184,7 @@ def require_inputs(plan: Plan, x: Tensor) -> None:
         raise DataError("there are no inputs to predict from")
     if x.shape[1:] != plan.shape:
         raise DataError(f"an input has shape {tuple(x.shape[1:])}, but the model takes {plan.shape}")
-    largest, limit = x.double().abs().max(), limit_of(plan.input_bits)
+    largest, limit = x.double().abs().max(), compute_limit(plan.input_bits)
     if not (float(largest) < limit and int(encode(largest)) < 1 << (plan.input_bits - 1)):
         raise DataError(
             f"an input is {float(largest):g}, and two-party prediction with this model takes numbers below {limit:g}",

@@ -20,7 +20,7 @@ from quorate.privacy.private_prediction.ring import encode
 from quorate.privacy.two_party import circuits
 from quorate.privacy.two_party.channel import SAME_VERSION, Array, Steps
 from quorate.privacy.two_party.garbling import Evaluator, Garbler, Gates
-from quorate.privacy.two_party.plan import VALUE_BITS, Plan, Selection, Stage, limit_of
+from quorate.privacy.two_party.plan import VALUE_BITS, Plan, Selection, Stage, compute_limit
 from quorate.privacy.two_party.products import multiply_as_client, multiply_as_owner
 from quorate.privacy.two_party.transfer_extension import Receiver, Sender
 
@@ -40,7 +40,7 @@ def predict_as_client(receiver: Receiver, plan: Plan, x: Tensor) -> Steps[Tensor
     numbers = _select_plainly(plan.leading, encode(x)) + (1 << (plan.input_bits - 1))
     in_range = gates.constant(np.ones(len(x), np.uint8))
     for stage in plan.stages:
-        rows = yield from multiply_as_client(receiver, stage.product, _unsigned(stage.to_rows(numbers)))
+        rows = yield from multiply_as_client(receiver, stage.product, _to_unsigned(stage.to_rows(numbers)))
         bits = _share_bits(stage, rows)
         own = receiver.transfer(bits)
         yield
@@ -65,11 +65,11 @@ def predict_as_owner(sender: Sender, plan: Plan, count: int) -> Steps[None]:
     in_range = gates.constant(np.ones(count, np.uint8))
     for stage in plan.stages:
         assert stage.weights.matrix is not None
-        matrix = _unsigned(stage.weights.matrix)
-        rows = yield from multiply_as_owner(sender, stage.product, matrix, _unsigned(1 - 2 * stage.to_rows(flips)))
-        rows += _unsigned(stage.to_rows(offsets)) @ matrix
+        matrix = _to_unsigned(stage.weights.matrix)
+        rows = yield from multiply_as_owner(sender, stage.product, matrix, _to_unsigned(1 - 2 * stage.to_rows(flips)))
+        rows += _to_unsigned(stage.to_rows(offsets)) @ matrix
         if stage.weights.bias is not None:
-            rows += _unsigned(stage.weights.bias)
+            rows += _to_unsigned(stage.weights.bias)
         bits = _share_bits(stage, rows + (1 << (stage.fraction - 1)))  # so that truncation rounds to the nearest
         yield
         sender.hasher.renew_key()
@@ -94,12 +94,12 @@ def require_classes(classes: Tensor) -> None:
     if failed:
         raise DataError(
             f"for {len(failed)} of {len(classes)} inputs, first for input {failed[0]}, a value between two layers is"
-            f" not below {limit_of(VALUE_BITS):g}, which two-party prediction requires",
+            f" not below {compute_limit(VALUE_BITS):g}, which two-party prediction requires",
             "scale the inputs like the model's training data, or leave these out",
         )
 
 
-def _unsigned(x: Tensor) -> Array:
+def _to_unsigned(x: Tensor) -> Array:
     return x.contiguous().numpy().view(np.uint64)
 
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 
-from quorate.core.errors import DataError, RecipeError
-from quorate.core.files import read_bounded, require_private, sync_folder, write_atomically
-from quorate.core.keys import KEY_BYTES, Unsealer
+from quorate.core.errors import RecipeError
+from quorate.core.keys import Unsealer
 from quorate.core.settings import AuditorSettings
 from quorate.federated.audits import assign_auditors
 from quorate.federated.client import Client
+from quorate.privacy.secure_aggregation._vaults import load_private_key
 from quorate.runs.federation.common_task import settled_of
 from quorate.runs.recipe.recipe import Recipe
 
@@ -61,12 +60,4 @@ def load_auditor_key(home: Path) -> Unsealer:
     Raises:
         DataError: if the file is damaged, or others can read it.
     """
-    path = home / "auditor.key"
-    if not path.exists():
-        write_atomically(path, os.urandom(KEY_BYTES).hex().encode() + b"\n", private=True)
-        sync_folder(home)
-    require_private(path)
-    content = read_bounded(path, 4 * KEY_BYTES, "key").decode("ascii", "replace").strip()
-    if len(content) != 2 * KEY_BYTES or set(content) - set("0123456789abcdef"):
-        raise DataError(f"`{path}` is no key of {2 * KEY_BYTES} hexadecimal digits", "restore it from a backup")
-    return Unsealer(bytes.fromhex(content))
+    return Unsealer(load_private_key(home / "auditor.key"))
