@@ -9,7 +9,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.privacy.homomorphic import bfv, helper_process, seal
 from quorate.privacy.homomorphic.helper_process import _connect as find_python
 from quorate.runs import engines, run_folder, workloads
-from quorate.runs.federation import client, encryption_library
+from quorate.runs.federation import client, encryption_handshake, encryption_library
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import simulate
@@ -39,13 +39,13 @@ def without_seal(monkeypatch):
     ],
 )
 def test_the_recipe_selects_the_library(protocol, uses_seal):
-    assert bool(encryption_library.describe_library(make_recipe(protocol))) == uses_seal
+    assert bool(encryption_handshake.describe_library(make_recipe(protocol))) == uses_seal
 
 
 def test_a_run_of_an_earlier_release_keeps_openfhe(tmp_path):
     for version, uses_seal in {"0.1.0.dev0": False, "0.3.0.dev0": False, "0.4.0": True}.items():
         recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": version})
-        assert bool(encryption_library.describe_library(recipe)) == uses_seal
+        assert bool(encryption_handshake.describe_library(recipe)) == uses_seal
 
 
 @pytest.mark.integration
@@ -84,7 +84,7 @@ def test_a_run_that_began_with_seal_does_not_change_to_openfhe(tmp_path, without
 
 def test_a_run_that_began_with_openfhe_keeps_it_when_seal_is_installed(tmp_path):
     recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"})
-    assert not encryption_library.describe_library(recipe)
+    assert not encryption_handshake.describe_library(recipe)
 
 
 def train(folder, server_recipe):
