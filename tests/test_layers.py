@@ -214,7 +214,7 @@ def test_nothing_is_unpickled_or_evaluated():
 APPLICATIONS = ("serving", "studies", "sites", "volunteers")
 ORDER = (
     *("core", "tasks", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
-    *("network", "engines", "runs", *APPLICATIONS, "api", "cli"),
+    *("network", "engines", "runs", *APPLICATIONS, "api", "integrations", "cli"),
 )
 """The top of the package: each entry may import only those before it."""
 
@@ -270,7 +270,7 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
-    assert len(entries) <= 21
+    assert len(entries) <= 22
     assert {name for name in entries if "." not in name} <= set(ORDER)
 
 

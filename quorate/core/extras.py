@@ -20,6 +20,7 @@ EXTRAS = {
     "dp_accounting": "differential-privacy",
     "flwr": "flower",
     "grpc": "federation",
+    "lightning": "lightning",
     "matplotlib": "figures",
     "onnx": "onnx",
     "onnxscript": "onnx",
