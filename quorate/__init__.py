@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from quorate.exchange.exchange import Exchange as Exchange
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start
+    from quorate.runs.trackers import Tracker as Tracker
 
     run = start
     from quorate.tasks import Data as Data
@@ -44,6 +45,7 @@ _PUBLIC = {
     "Overlap": "engines.own_loop.overlap",
     "Run": "runs.result",
     "Task": "tasks",
+    "Tracker": "runs.trackers",
     "Tuning": "engines.own_loop.overlap_tuning",
     "compare": "api",
     "ddp_hook": "engines.own_loop.ddp_hook",

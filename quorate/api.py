@@ -19,6 +19,7 @@ from quorate.runs.recipe.given import Described, source_of
 from quorate.runs.result import Run
 from quorate.runs.run import resume as resume_run
 from quorate.runs.run import start as run
+from quorate.runs.trackers.selection import Track, use_trackers
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -40,6 +41,7 @@ def compare(
     seeds: int | None = None,
     tune: Mapping[str, Sequence[Any]] | None = None,
     mode: str | None = None,
+    track: Track = None,
     **options: Any,
 ) -> Table | Results:
     """Simulate recipes, and compare them and finished runs: accuracy, time, bytes, waiting.
@@ -51,6 +53,7 @@ def compare(
         tune: values of settings, {"optimizer.lr": [0.01, 0.1]}, from which each recipe gets its best by runs on
             validation data.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
+        track: trackers, as in `run`, which receive the simulated runs as one group.
         options: of `run`, for all recipes; with seeds or tuning, those of `sweep`.
 
     Returns:
@@ -66,7 +69,8 @@ def compare(
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
         chosen, tables, metric = _experiment(seeds or 5, options)
         sources = [source_of(each, tables) for each in what if not isinstance(each, Run)]
-        found = commands.compare(sources, chosen, tune, wanted(target, metric, mode))
+        with use_trackers(track, "compare"):
+            found = commands.compare(sources, chosen, tune, wanted(target, metric, mode))
         return Results.of(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
     from quorate.runs.report.run_record import load as load_record
@@ -76,7 +80,8 @@ def compare(
     goal = None if target is None else Target.parse(target, mode)
     if goal is not None:
         _require_direction(goal, [each for each in what if not isinstance(each, Run)], options)
-    finished = [each if isinstance(each, Run) else run(each, **options) for each in what]
+    with use_trackers(track, "compare"):
+        finished = [each if isinstance(each, Run) else run(each, **options) for each in what]
     folders = [each.folder for each in finished]
     goal = None if goal is None else goal.found_in([load_record(each) for each in folders])
     table = comparison(folders, goal)
@@ -103,6 +108,7 @@ def sweep(
     target: str | None = None,
     out: Path | str = "sweep.html",
     mode: str | None = None,
+    track: Track = None,
     **options: Any,
 ) -> Results:
     """Run a recipe or a task with each combination of some settings' values, and several seeds.
@@ -113,6 +119,7 @@ def sweep(
         target: compare the time until it is reached, e.g. "accuracy=0.95"; or, with `metric`, the "steps" or "bytes".
         out: the file of the report.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
+        track: trackers, as in `run`, which receive the runs as one group.
         options: `metric`, the measure to compare; `simulate`, `cluster`, `data` and `seed` as in `run`; `processes`,
             the number of runs at once; `fresh`, whether to repeat stored runs; and tables of the recipe, in place of
             its own.
@@ -125,7 +132,8 @@ def sweep(
     from quorate.studies.experiments.results import Results
 
     chosen, tables, metric = _experiment(seeds, options)
-    found = commands.sweep(source_of(what, tables), values, chosen, wanted(target, metric, mode))
+    with use_trackers(track, "sweep"):
+        found = commands.sweep(source_of(what, tables), values, chosen, wanted(target, metric, mode))
     return Results.of(found, f"Sweep of {', '.join(values)}", Path(out))
 
 
@@ -150,13 +158,14 @@ def load(folder: Path | str) -> Run:
     return Run(Path(folder))
 
 
-def resume(folder: Path | str, data: Path | str | None = None) -> Run:
+def resume(folder: Path | str, data: Path | str | None = None, *, track: Track = None) -> Run:
     """Continue a run that was stopped, from its last checkpoint.
 
     Args:
         data: the folder of data sets, if it has moved.
+        track: trackers, as in `run`. They continue their runs; of a finished run, they receive what they lack.
     """
     recipe = run_folder.recipe_of(Path(folder))
-    with progress_bar(recipe.steps) as progress:
+    with use_trackers(track), progress_bar(recipe.steps) as progress:
         resume_run(Path(folder), None if data is None else Path(data), progress, show=shown())
     return Run(Path(folder))

@@ -18,6 +18,7 @@ from quorate.cli.options import (
     Machines,
     RecipeFile,
     Seed,
+    Track,
     err_console,
     out_console,
     progress_bar,
@@ -82,6 +83,7 @@ def compare(
     seed: Seed = None,
     as_json: Json = False,
     fresh: Fresh = False,
+    track: Track = None,
 ) -> None:
     """Compare recipes or runs: accuracy, time, bytes, what each client has to do, and leakage."""
     _require_files(out, table)
@@ -127,6 +129,7 @@ def sweep(
     seed: Seed = None,
     as_json: Json = False,
     fresh: Fresh = False,
+    track: Track = None,
 ) -> None:
     """Run a recipe with each combination of some settings' values, and several seeds."""
     _require_files(out, table)

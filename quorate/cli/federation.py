@@ -42,6 +42,7 @@ from quorate.cli.options import (
     Proxy,
     RecipeFile,
     Seed,
+    Track,
     err_console,
     out_console,
     print_result,
@@ -106,6 +107,7 @@ def serve(
     seed: Seed = None,
     as_json: Json = False,
     allow_host: AllowHost = None,
+    track: Track = None,
 ) -> None:
     """Run a federation's server: it trains with its clients by the recipe, and relays what they send to each other.
 

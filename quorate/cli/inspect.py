@@ -9,7 +9,7 @@ import typer
 from rich.table import Table
 
 from quorate.cli.declarations import Command
-from quorate.cli.options import Data, Machines, RecipeFile, out_console
+from quorate.cli.options import Data, Machines, RecipeFile, Track, out_console
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.files import require_replaceable
 
@@ -26,6 +26,7 @@ def check(
     proof: Annotated[
         bool, typer.Option("--proof", help="Also refuse what `quorate proof record` would refuse.")
     ] = False,
+    track: Track = None,
 ) -> None:
     """Check a recipe without running it: what is sent, who can read it, what it will cost, or why it can't work."""
     from quorate.runs import forecast, workloads

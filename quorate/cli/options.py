@@ -13,6 +13,7 @@ from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
 from quorate.runs.progress import progress_bar as progress_bar
 from quorate.runs.progress import shown as shown
+from quorate.runs.trackers import VARIABLE
 
 INTERRUPTED = 130
 """The exit status that shells give to Ctrl-C."""
@@ -53,6 +54,29 @@ AllowHost = Annotated[
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on the last line.")]
 Seed = Annotated[int | None, typer.Option(help="Replaces the recipe's seed.", show_default=False)]
+
+
+def _use_trackers(context: typer.Context, names: list[str] | None) -> list[str] | None:
+    """Send the command's runs to trackers; one that can't be used is refused before anything else happens."""
+    if names and not context.resilient_parsing:
+        from quorate.runs.trackers.selection import use_trackers
+
+        study = context.command.name if context.command.name in ("compare", "sweep") else None
+        context.with_resource(use_trackers(names, study))
+    return names
+
+
+Track = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--track",
+        metavar="NAME",
+        envvar=VARIABLE,
+        callback=_use_trackers,
+        help="Send settings and metrics to `mlflow`, `wandb`, or your own `FILE.py:CLASS`. May be repeated.",
+        show_default=False,
+    ),
+]
 
 
 def print_result(result: dict[str, Any], facts: dict[str, Any], as_json: bool, *, again: bool = False) -> None:

@@ -9,7 +9,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli.declarations import Command
-from quorate.cli.options import Data, Json, RunFolder, err_console, out_console, print_result, progress_bar, shown
+from quorate.cli.options import (
+    Data,
+    Json,
+    RunFolder,
+    Track,
+    err_console,
+    out_console,
+    print_result,
+    progress_bar,
+    shown,
+)
 from quorate.cli.proof_arguments import (
     claim_in,
     describe_outcome,
@@ -92,6 +102,7 @@ def record(
     out: Annotated[Path | None, typer.Option(help="Folder for the run; a new one below runs/ if not given.")] = None,
     data: Data = None,
     as_json: Json = False,
+    track: Track = None,
 ) -> None:
     """Run a recipe, and write a proof into the run's folder; the seed follows from the nonce."""
     from quorate.proofs import keys

@@ -22,6 +22,7 @@ from quorate.cli.options import (
     RecipeFile,
     RunFolder,
     Seed,
+    Track,
     err_console,
     out_console,
     print_result,
@@ -88,6 +89,7 @@ def run(
     data: Data = None,
     seed: Seed = None,
     as_json: Json = False,
+    track: Track = None,
 ) -> None:
     """Run a recipe: simulated, on processes of this machine, or, started by torchrun, on a cluster."""
     from quorate.runs import engines, run_folder, workloads
@@ -179,6 +181,7 @@ def resume(
         str | None,
         typer.Option(metavar="A,B,...", help="Continue a run of --hosts on these machines.", show_default=False),
     ] = None,
+    track: Track = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint; the result is that of an uninterrupted run."""
     from quorate.runs import engines, run_folder, workloads
@@ -198,7 +201,7 @@ def resume(
     facts = run_folder.read(run)
     engine = engines.of(facts["engine"])
     if run_folder.is_over(run):
-        result = run_folder.recorded_result(run)
+        result = runs.resume(run)  # which sends trackers what they lack
         out_console.print(f"`{run}` is finished already", markup=False)
         out_console.print(f'`weights = "{run}"` in [task] of another recipe trains its model further', markup=False)
         print_result(result, facts, as_json, again=True)

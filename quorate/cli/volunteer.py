@@ -12,7 +12,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.federation import stoppable
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import Data, Json, RecipeFile, Seed, err_console, out_console, print_result, shown
+from quorate.cli.options import Data, Json, RecipeFile, Seed, Track, err_console, out_console, print_result, shown
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem, dated
 from quorate.core.terminal import escape_line
@@ -57,6 +57,7 @@ def serve(
     ] = "10min",
     seed: Seed = None,
     as_json: Json = False,
+    track: Track = None,
 ) -> None:
     """Train by a federated recipe with everybody who joins; print the line that they type."""
     require_installed()

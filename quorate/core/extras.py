@@ -22,6 +22,7 @@ EXTRAS = {
     "grpc": "federation",
     "lightning": "lightning",
     "matplotlib": "figures",
+    "mlflow": "mlflow",
     "onnx": "onnx",
     "onnxscript": "onnx",
     "prometheus_client": "federation",
@@ -30,6 +31,7 @@ EXTRAS = {
     "peft": "pretrained",
     "transformers": "pretrained",
     "triton": "triton",
+    "wandb": "wandb",
     "zstandard": "he",
 }
 """The extra for each package, by the name under which it is imported."""

@@ -26,6 +26,7 @@ from quorate.runs.recipe.given import Described, recipe_of
 from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
+from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
 from quorate.tasks import Task
 from quorate.training.prepared import PreparedTask
 
@@ -91,7 +92,8 @@ def _carry_out(engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None =
     keep_freed_memory()
     if not engine.holds_folder:
         run_folder.update(run.where, changes or {})
-        return engine.carry_out(run)
+        with track_run(run.where):
+            return engine.carry_out(run)
     with handle_signals(), run_folder.held(run.where, changes):
         try:
             return engine.carry_out(run)
@@ -164,6 +166,8 @@ def resume(
     """
     from quorate.runs.hosts_note import read_note
 
+    if (where / "run.json").exists() and not run_folder.is_over(where):
+        warn_if_untracked(where)
     if engines.launched() is not None:
         from quorate.runs import process_worker
 
@@ -176,6 +180,7 @@ def resume(
         return Hosts().with_options(hosts=kept_by).resume(where, data, progress, log)
     facts = run_folder.read(where)
     if run_folder.is_over(where):
+        send_run(where)
         return run_folder.recorded_result(where)
     if (note := read_note(where)) is not None:
         log(f"the run continues on this machine; {', '.join(note.hosts)} still keep its earlier state as `{note.name}`")
@@ -246,6 +251,7 @@ def start(
     seed: int | None = None,
     cluster: Path | str | None = None,
     on_evaluation: Callable[[int, dict[str, float]], None] | None = None,
+    track: Track = None,
     **tables: Any,
 ) -> Run:
     """Run a recipe or a task, as `quorate run` does: simulated, or on real processes of this machine.
@@ -259,6 +265,7 @@ def start(
         data: the folder of data sets, for tasks that read files.
         cluster: a file that describes the simulated machines.
         on_evaluation: called with the steps done and the measures, after each evaluation of a simulated run.
+        track: where metrics are sent: "mlflow", "wandb", a `quorate.Tracker`, or a list of them.
         tables: of the recipe, in place of its own: `optimizer={"name": "sgd", "lr": 0.1}`, `program="gossip"`; or parts
             as objects: `algorithm=FedProx(mu=0.1)`, `codec=TopK(0.01)`.
 
@@ -278,12 +285,13 @@ def start(
     recipe = recipe_of(what, tables)
     recipe = configured(recipe, seed, workers if workers is not None else simulate, _path(cluster))
     where, files, size = _path(out), _path(data), recipe.workers
-    if workers is None:
-        with progress_bar(recipe.steps, label=recipe.name) as progress:
-            report = progress if on_evaluation is None else _with_callback(progress, on_evaluation)
-            result = _simulate_recipe(recipe, size, where, files, report, _warn_of_problem)
-    else:
-        result = begin(recipe, "processes", size, where, files, log=_warn_of_problem, show=shown())
+    with use_trackers(track):
+        if workers is None:
+            with progress_bar(recipe.steps, label=recipe.name) as progress:
+                report = progress if on_evaluation is None else _with_callback(progress, on_evaluation)
+                result = _simulate_recipe(recipe, size, where, files, report, _warn_of_problem)
+        else:
+            result = begin(recipe, "processes", size, where, files, log=_warn_of_problem, show=shown())
     return Run(Path(result["run"]))
 
 

@@ -5,6 +5,7 @@ Files:
     recipe.toml: the recipe with all defaults, from which the run can be repeated.
     metrics.jsonl: the measures, a JSON object for each recorded step; see `quorate.runs.recorder`.
     tensorboard/: the same measures for TensorBoard.
+    trackers/: what each tracker of `--track` has received; see `quorate.runs.trackers.sent`.
     parameters.safetensors: the trained parameters and buffers by their names, as in a state dict.
     parameters-RANK.safetensors: those of another party, if organisations with different columns trained the model.
     report.html: the report, which needs no network.
@@ -50,6 +51,7 @@ from quorate.core.settings import RecordSettings, checked
 from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
+from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_of, digest_stride
 
 HOSTS_NOTE = "hosts.json"
@@ -384,7 +386,7 @@ def take_over(folder: Path) -> None:
 def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[None]:
     """Hold a run's folder while the run is carried out, and record how it ends if it does not finish.
 
-    A run that is interrupted has stopped, and any other error is a failure.
+    A run that is interrupted has stopped, and any other error is a failure. Trackers follow the run meanwhile.
 
     Args:
         changes: of `run.json`, once the folder is held.
@@ -392,9 +394,10 @@ def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[Non
     Raises:
         RunError: if another process holds it.
     """
-    with locked(folder):
+    with locked(folder), ExitStack() as trackers:
         try:
             update(folder, {"status": "running", "error": None, **(changes or {})})
+            trackers.enter_context(track_run(folder))
             yield
         except BaseException as error:
             (stopped if isinstance(error, Stopped) or not isinstance(error, Exception) else failed)(folder, error)

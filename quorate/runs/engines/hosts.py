@@ -22,6 +22,7 @@ from quorate.runs.hosts_note import HostsNote
 from quorate.runs.open_run import Log
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.runs.trackers.selection import track_run
 
 
 class Hosts(Engine):
@@ -135,7 +136,7 @@ def _finish(hosts: Sequence[cluster.Host], folder: Path, log: Log) -> dict[str, 
 @contextmanager
 def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iterator[None]:
     """Hold the run's folder, which says where the run is kept; if it does not finish, copy its checkpoints."""
-    with run_folder.locked(folder):
+    with run_folder.locked(folder), track_run(folder):
         note.write(folder)
         try:
             yield

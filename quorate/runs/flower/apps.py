@@ -49,6 +49,8 @@ from quorate.runs.federation.rounds import recorded_rounds
 from quorate.runs.open_run import OpenRun
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe, load
+from quorate.runs.trackers import VARIABLE
+from quorate.runs.trackers.selection import use_trackers
 from quorate.training.training import Training
 
 ENGINE = "flower"
@@ -59,7 +61,8 @@ def server_app(recipe: Path) -> Any:
     """Return the ServerApp of a recipe.
 
     The run's configuration holds `out`, the run's folder on the SuperLink's machine, and optionally `data`, the folder
-    of data sets on that machine; the server needs the test data.
+    of data sets on that machine; the server needs the test data. Trackers are named by `QUORATE_TRACK` on that machine,
+    not by the configuration, which whoever submits the app writes.
     """
     app = ServerApp()
 
@@ -70,7 +73,8 @@ def server_app(recipe: Path) -> Any:
             raise RunError(
                 f"`out` is the run's folder, an absolute path; got `{out}`", "--run-config 'out=\"/srv/runs/first\"'"
             )
-        result = serve(out, load(recipe), grid, _data(context.run_config))
+        with use_trackers(os.environ.get(VARIABLE)):
+            result = serve(out, load(recipe), grid, _data(context.run_config))
         log_to_stderr(f"test loss {result['loss']}, accuracy {result['accuracy']}; run: {out}")
 
     return app

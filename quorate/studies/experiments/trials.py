@@ -25,6 +25,7 @@ from quorate.core.jsonl import read_lines
 from quorate.core.locks import locked
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.runs.trackers.selection import send_run, use_trackers
 from quorate.studies.cache_key import CacheKey, compute_keys, map_in_processes
 from quorate.studies.used_files import is_unchanged, record_files
 
@@ -109,6 +110,7 @@ def carry_out(
         folder = _find_folder(trial)
         if _is_done(folder):
             outcomes[stem] = _read_outcome(folder, trial, reused=True)
+            send_run(folder)
         else:
             waiting.append(trial)
     if waiting:
@@ -117,6 +119,8 @@ def carry_out(
     keys = [each.key for each in waiting]
     for number, outcome in map_in_processes(_run_trial, waiting, keys, processes or processors.available()):
         outcomes[waiting[number].stem] = outcome
+        if (outcome.folder / "run.json").is_file():
+            send_run(outcome.folder, "failed" if outcome.failed else "finished")
         progress(len(outcomes))
     return [outcomes[each.stem] for each in trials]
 
@@ -174,7 +178,8 @@ def _run_trial(trial: _Trial) -> Outcome:
         if _is_done(folder):
             return _read_outcome(folder, trial, reused=True)
         try:
-            _simulate(trial, folder)
+            with use_trackers([]):  # the first process sends each run when it has ended
+                _simulate(trial, folder)
         except QuorateError as error:
             return Outcome(folder, {}, error.problem, unidentified=trial.key.unidentified)
         shutil.rmtree(folder / "checkpoints", ignore_errors=True)
