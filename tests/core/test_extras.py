@@ -11,7 +11,12 @@ import pytest
 from quorate.core.extras import EXTRAS, NAME, install_command, installation
 
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-DISTRIBUTIONS = {"dp_accounting": "dp-accounting", "grpc": "grpcio", "prometheus_client": "prometheus-client"}
+DISTRIBUTIONS = {
+    "mlflow": "mlflow-skinny",
+    "dp_accounting": "dp-accounting",
+    "grpc": "grpcio",
+    "prometheus_client": "prometheus-client",
+}
 
 
 @pytest.mark.parametrize("package", EXTRAS)

@@ -14,8 +14,6 @@ from pathlib import Path
 from quorate.core import extras, registry
 from quorate.core.errors import QuorateWarning, RecipeError, Stopped, suggestion
 from quorate.runs.trackers import LIBRARIES, Status, Tracker
-from quorate.runs.trackers.follower import Follower
-from quorate.runs.trackers.sent import list_trackers
 
 Track = str | Tracker | Sequence[str | Tracker] | None
 """Trackers: "mlflow", "wandb", `file.py:Class`, or a `Tracker`; several in a list, or separated by commas."""
@@ -96,6 +94,8 @@ def use_trackers(track: Track, study: str | None = None) -> Iterator[None]:
 
 def warn_if_untracked(folder: Path) -> None:
     """Warn if a run that trackers have received is resumed without any."""
+    from quorate.runs.trackers.sent import list_trackers
+
     if not (_SELECTION.get() or _Selection()).trackers and (names := list_trackers(folder)):
         text = f"this run was tracked by {', '.join(names)}, but continues without: resuming needs --track, or `track=`"
         warnings.warn(QuorateWarning(text), stacklevel=3)
@@ -117,6 +117,11 @@ def send_run(folder: Path, status: Status = "finished") -> None:
 @contextmanager
 def _follow(selection: _Selection, folder: Path, status: Status) -> Iterator[None]:
     """Follow a run's folder, and end the trackers' runs with a status, or with that of an exception."""
+    if not selection.trackers:
+        yield
+        return
+    from quorate.runs.trackers.follower import Follower
+
     followers = [Follower(name, make, folder, selection.group) for name, make in selection.trackers]
     try:
         for follower in followers:

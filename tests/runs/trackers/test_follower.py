@@ -1,0 +1,94 @@
+import json
+import threading
+
+import pytest
+
+from quorate.core.errors import QuorateWarning
+from quorate.runs.trackers import follower
+from quorate.runs.trackers.selection import send_run, track_run, use_trackers
+from tests.commands import until
+from tests.runs.trackers.support import Memory
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(follower, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(follower, "RETRY_SECONDS", 0.005)
+    monkeypatch.setattr(follower, "SETTLE_SECONDS", 1e9)
+
+
+def write(folder, *lines, **facts):
+    facts = {"recipe": "r", "engine": "simulator", "workers": 2, "status": "running"} | facts
+    if not (folder / "run.json").exists():
+        (folder / "recipe.toml").write_text("seed = 0")
+        (folder / "run.json").write_text(json.dumps(facts))
+    (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+def test_lines_arrive_during_the_run_and_the_last_one_when_it_is_final(tmp_path):
+    tracker = Memory()
+    write(tmp_path)
+    with use_trackers(tracker), track_run(tmp_path):
+        write(tmp_path, {"step": 1, "a": 1, "nan": None, "text": "x"}, {"step": 2, "a": 2})
+        until(lambda: tracker.values)
+        write(tmp_path, {"step": 1, "a": 1}, {"step": 2, "a": 3, "b": 4})
+    assert tracker.values == [("a", 1, 1), ("a", 2, 3), ("b", 2, 4)]
+
+
+def test_a_result_that_replaces_a_sent_value_is_sent_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(follower, "SETTLE_SECONDS", -1e9)
+    tracker = Memory()
+    write(tmp_path, {"step": 2, "a": 2, "b": 1, "wall_seconds": 1})
+    with use_trackers(tracker), track_run(tmp_path):
+        write(tmp_path, {"step": 2, "a": 3, "b": 1, "wall_seconds": 2})
+    assert tracker.values == [("a", 2, 2), ("b", 2, 1), ("wall_seconds", 2, 1), ("a", 2, 3)]
+
+
+def test_values_of_rank_0_alone_do_not_pass_for_those_of_all_ranks(tmp_path):
+    tracker = Memory()
+    write(tmp_path, {"step": 1, "train_loss": 1}, {"step": 2}, engine="processes")
+    with use_trackers(tracker), track_run(tmp_path):
+        write(tmp_path, {"step": 1, "train_loss": 5, "ranks": 2})
+    assert tracker.values == [("rank_0/train_loss", 1, 1), ("train_loss", 1, 5), ("ranks", 1, 2)]
+
+
+def test_the_folder_of_another_rank_or_of_a_client_is_never_sent(tmp_path):
+    tracker = Memory()
+    write(tmp_path, {"step": 1, "a": 1}, rank=1)
+    with use_trackers(tracker):
+        send_run(tmp_path)
+    assert tracker.runs == tracker.values == tracker.statuses == []
+
+
+@pytest.mark.parametrize("method", ["start", "log"])
+def test_a_failing_tracker_warns_once_and_catches_up(tmp_path, method):
+    tracker, failures = Memory(), []
+    working = getattr(tracker, method)
+
+    def flaky(argument):
+        if len(failures) < 3:
+            failures.append(1)
+            raise ConnectionError("no answer from https://ann:password@example.org")
+        return working(argument)
+
+    setattr(tracker, method, flaky)
+    write(tmp_path, {"step": 1, "a": 1}, {"step": 2, "a": 2})
+    with pytest.warns(QuorateWarning, match="has failed") as said, use_trackers(tracker), track_run(tmp_path):
+        until(lambda: tracker.values)
+    assert len(said) == 1
+    assert "password" not in str(said[0].message)
+    assert (tracker.values, tracker.statuses) == ([("a", 1, 1), ("a", 2, 2)], ["finished"])
+
+
+def test_a_tracker_that_hangs_is_left_behind_and_not_used_for_the_rest_of_a_sweep(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(follower, "TIMEOUT_SECONDS", 0.01)
+    tracker, released = Memory(), threading.Event()
+    tracker.log = lambda metrics: released.wait()
+    write(tmp_path, {"step": 1, "a": 1}, {"step": 2, "a": 2})
+    with use_trackers(tracker, "sweep"):
+        send_run(tmp_path)
+        send_run(tmp_path)
+    released.set()
+    until(lambda: all(thread.name != "tracker" for thread in threading.enumerate()))
+    assert capsys.readouterr().err.count("warning:") == 1  # printed, as warnings are errors here
+    assert len(tracker.runs) == 1
