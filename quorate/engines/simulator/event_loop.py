@@ -128,21 +128,20 @@ def suspended_at(coroutine: Coroutine[Any, Any, Any]) -> str:
 
 @contextmanager
 def collecting_less_garbage(new_objects: int = 100_000) -> Iterator[None]:
-    """Run the garbage collector less often, and not over the objects that exist already.
+    """Run the garbage collector less often.
 
     A simulation makes very many objects, but hardly any reference cycles: at Python's own pace, the search for them
-    takes an eighth of the time with federations, and half of it with thousands of coroutines.
+    takes an eighth of the time with federations, and half of it with thousands of coroutines. Existing objects are not
+    frozen, because `gc.unfreeze` would also release those that the caller has frozen.
 
     Args:
         new_objects: the number of new objects after which the youngest generation is searched.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(new_objects, 50, 100)
-    gc.freeze()
     try:
         yield
     finally:
-        gc.unfreeze()
         gc.set_threshold(*thresholds)
 
 

@@ -132,6 +132,14 @@ def test_settings_of_the_interpreter_are_restored_even_after_an_error():
     assert (gc.get_threshold(), sys.get_coroutine_origin_tracking_depth()) == before
 
 
+def test_objects_that_the_caller_has_frozen_stay_frozen():
+    frozen = []
+    gc.freeze()
+    with collecting_less_garbage():
+        pass
+    assert not any(each is frozen for each in gc.get_objects())
+
+
 def test_warnings_of_coroutines_that_were_never_awaited_are_collected_and_others_pass():
     with never_awaited() as found:
         forgotten()
