@@ -22,6 +22,7 @@ pytest_plugins = ["tests.tiers"]
 ROOT = Path(__file__).parents[1]
 
 copies.install()
+copies.collect_garbage_rarely()
 settings.register_profile("quorate", deadline=None, max_examples=25, derandomize=True)  # machines are busy at times
 settings.register_profile("thorough", deadline=None, max_examples=200)  # pytest --hypothesis-profile thorough
 settings.load_profile("quorate")

@@ -63,6 +63,11 @@ def copying(what: Literal["all", "commands", "none"]) -> Iterator[None]:
         _copied = before
 
 
+def collect_garbage_rarely() -> None:
+    """Raise the garbage collector's thresholds. With Python's own, it takes a quarter of the time of large imports."""
+    gc.set_threshold(20_000, 10, 50)
+
+
 def install() -> None:
     """Have `subprocess` and `multiprocessing` start copies."""
     subprocess.Popen._execute_child = _begin_copy  # type: ignore[attr-defined]
@@ -135,6 +140,7 @@ def _server() -> socket.socket:
 
 def _import_all() -> None:
     """Import what commands need, which takes seconds."""
+    collect_garbage_rarely()
     for name in _PRELOADED:
         with suppress(ImportError):  # an optional package
             importlib.import_module(name)

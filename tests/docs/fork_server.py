@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from tests.copies import end, run_python, status_of
+from tests.copies import collect_garbage_rarely, end, run_python, status_of
 from tests.docs.loopback import connect_loopback
 from tests.docs.shorter import shorten_recipes
 
@@ -40,6 +40,7 @@ def main() -> None:
     """Answer requests on a socket, a file, until standard input ends."""
     where = Path(sys.argv[1])
     connect_loopback()
+    collect_garbage_rarely()
     for name in _PRELOADED:
         with suppress(ImportError):  # an optional package
             importlib.import_module(name)
