@@ -13,11 +13,11 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe test test-all test-integration test-flower test-lowest check docs bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-flower test-lowest check docs bench bench-peers clean
 
 venv: $(READY)
 
-# The package alone, as users install it.
+# The package alone, as users install it. An existing environment keeps its Python.
 $(DEMO): pyproject.toml constraints.txt
 	@case $$(uname -s) in Linux|Darwin) ;; *) \
 		echo "error: Quorate does not run on Windows; type this in WSL 2 (wsl --install)" >&2; exit 1;; esac
@@ -27,7 +27,7 @@ $(DEMO): pyproject.toml constraints.txt
 		echo "error: Quorate needs Python 3.11 or later, and $(PYTHON) is older; name another one: make demo PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2> /dev/null || { \
 		echo "error: $(PYTHON) has no module venv; install it first (Debian and Ubuntu: apt install python3-venv)" >&2; exit 1; }
-	$(PYTHON) -m venv $(VENV)
+	test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) .
 	touch $@
 
@@ -65,9 +65,12 @@ test-flower: $(FLOWER)/.ready
 	$(TESTING) $(FLOWER)/bin/python -m pytest $(PYTEST_FLAGS) tests/engines/flower tests/runs/flower tests/core/test_moved.py
 
 # Flower needs older versions of some packages than constraints.txt names. It takes all others from $(VENV).
+flower: $(FLOWER)/.ready
+
 $(FLOWER)/.ready: $(READY)
-	$(PYTHON) -m venv --clear --without-pip $(FLOWER)
-	$(BIN)/python -c 'import site; print(*site.getsitepackages())' > $$(echo $(FLOWER)/lib/python*/site-packages)/main.pth
+	$(BIN)/python -m venv --clear --without-pip $(FLOWER)
+	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
+		> $$(echo $(FLOWER)/lib/python*/site-packages)/main.pth
 	$(FLOWER)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[flower]'
 	touch $@
 
