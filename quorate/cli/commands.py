@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 _COMPUTING = "client_0"  # the thread in which `quorate.engines.grpc.client` trains
 _IDLE_SECONDS = 1.0  # in which it ends if it does not train
+_COMPLETE = "_QUORATE_COMPLETE"  # by which the scripts of typer ask for completions
+_SHELLS = ("bash", "zsh", "fish")
 _ABOUT = "Train one PyTorch model on machines that are slow, drop out or can't be trusted."
 
 
@@ -51,14 +53,19 @@ def overview() -> str:
         lines += ["", f"{group}:"]
         lines += [f"  {name:11} {each.line}" for name, each in commands.items() if each.group == group]
     lines += ["", "quorate COMMAND --help   explains a command", "quorate --version        prints the version"]
+    lines += ["quorate --install-completion   sets up Tab completion in bash, zsh or fish"]
     return "\n".join(lines)
 
 
-def application(*names: str) -> typer.Typer:
-    """Return the command line with some commands, or with all."""
+def application(*names: str, completion: bool = False) -> typer.Typer:
+    """Return the command line with some commands, or with all.
+
+    Args:
+        completion: whether it has typer's options for shell completion, and answers a shell's requests.
+    """
     import typer
 
-    made = typer.Typer(name="quorate", add_completion=False, pretty_exceptions_enable=False, help=_ABOUT)
+    made = typer.Typer(name="quorate", add_completion=completion, pretty_exceptions_enable=False, help=_ABOUT)
     made.callback()(lambda: None)  # so that a single command keeps its name
     commands = declared()
     for name in names or commands:
@@ -106,7 +113,26 @@ def _with_home(word: str) -> str:
     return f"{option}={os.path.expanduser(value)}" if option.startswith("--") and equals else word
 
 
+def _complete(words: list[str]) -> None:
+    """Answer a shell's request for completions, or print or install its script; only a typed command is imported."""
+    import typer
+
+    if words[:1] == ["--show-completion"] and words[1:]:  # typer's option only detects the shell
+        if words[1] not in _SHELLS:
+            sys.exit(f"error: unknown shell `{escape_line(words[1])}`\nhint: {suggestion(words[1], _SHELLS)}")
+        os.environ[_COMPLETE] = f"source_{words[1]}"
+    line = (os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")).split()
+    names = [name for name in line[1:2] if name in declared()]
+    made = application(*names, completion=True) if names else typer.Typer(name="quorate")
+    for name, command in declared().items():
+        if name not in names and command.group is not None:
+            made.command(name, short_help=command.line)(lambda: None)
+    made(words, prog_name="quorate")
+
+
 def _main(words: list[str]) -> None:
+    if os.environ.get(_COMPLETE) or words[:1] in (["--install-completion"], ["--show-completion"]):
+        _complete(words)
     if not words or words[0] in ("--help", "-h"):
         print(overview())
         sys.exit(0 if words else 2)

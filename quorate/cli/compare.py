@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from quorate.cli.completion import complete_recipe, complete_setting
 from quorate.cli.declarations import Command
 from quorate.cli.extensions import extension
 from quorate.cli.options import (
@@ -56,7 +57,12 @@ TableFile = Annotated[
 
 @Command("Plan", 2, "compare recipes or runs: accuracy, time, bytes, leakage", resumable=True)
 def compare(
-    recipes: Annotated[list[Path], typer.Argument(help="Recipes to simulate, or folders of runs.", show_default=False)],
+    recipes: Annotated[
+        list[Path],
+        typer.Argument(
+            help="Recipes to simulate, or folders of runs.", show_default=False, autocompletion=complete_recipe
+        ),
+    ],
     seeds: Annotated[
         int | None, typer.Option(metavar="N", help="Run each recipe with N seeds, and test differences.", min=1)
     ] = None,
@@ -65,6 +71,7 @@ def compare(
         typer.Option(
             metavar="KEY=A,B,...",
             help="Choose a setting for each recipe, on validation data: optimizer.lr=0.01,0.1; may be repeated.",
+            autocompletion=complete_setting,
         ),
     ] = None,
     tuning_seeds: Annotated[int, typer.Option(metavar="N", help="Runs for each value of --tune.", min=1)] = 3,
@@ -114,7 +121,11 @@ def sweep(
     recipe: RecipeFile,
     values: Annotated[
         list[str],
-        typer.Argument(metavar="KEY=A,B,...", help="optimizer.lr=0.01,0.1 program.name=local_sgd,gossip"),
+        typer.Argument(
+            metavar="KEY=A,B,...",
+            help="optimizer.lr=0.01,0.1 program.name=local_sgd,gossip",
+            autocompletion=complete_setting,
+        ),
     ],
     seeds: Annotated[int, typer.Option(metavar="N", help="Runs of each combination.", min=1)] = 5,
     simulate: Workers = None,

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from quorate.cli.completion import complete_cluster, complete_recipe, complete_tracker
 from quorate.cli.elapsed_time import elapsed_seconds
 from quorate.core.files import to_json
 from quorate.runs.console import TextConsole
@@ -19,7 +20,12 @@ INTERRUPTED = 130
 """The exit status that shells give to Ctrl-C."""
 out_console = TextConsole()
 
-RecipeFile = Annotated[Path, typer.Argument(help="A ready recipe, or the path of a TOML file.", show_default=False)]
+RecipeFile = Annotated[
+    Path,
+    typer.Argument(
+        help="A ready recipe, or the path of a TOML file.", show_default=False, autocompletion=complete_recipe
+    ),
+]
 RunFolder = Annotated[Path, typer.Argument(help="A run's folder.", show_default=False)]
 Data = Annotated[
     Path | None, typer.Option(envvar="QUORATE_DATA", help="Folder of data sets, for tasks that read files.")
@@ -28,6 +34,7 @@ Machines = Annotated[
     Path | None,
     typer.Option(
         "--cluster",
+        autocompletion=complete_cluster,
         help="Ready cluster, or TOML file of the machines to simulate; replaces the recipe's.",
         show_default=False,
     ),
@@ -73,6 +80,7 @@ Track = Annotated[
         metavar="NAME",
         envvar=VARIABLE,
         callback=_use_trackers,
+        autocompletion=complete_tracker,
         help="Send settings and metrics to `mlflow`, `wandb`, or your own `FILE.py:CLASS`. May be repeated.",
         show_default=False,
     ),

@@ -373,10 +373,13 @@ class Setting(NamedTuple):
 
 def explained(part: Any) -> list[Setting]:
     """Return a part's settings with types, defaults and the lines on them in its docstring."""
-    hints, texts = get_type_hints(_annotated(part), include_extras=True), _entries("Args", inspect.getdoc(part))
+    hints, texts = (
+        get_type_hints(_annotated(part), include_extras=True),
+        docstring_entries("Args", inspect.getdoc(part)),
+    )
     for shared in get_type_hints(inspect.unwrap(part)).values() if inspect.isfunction(part) else ():
         if is_dataclass(shared):  # settings that several parts have
-            texts = _entries("Args", inspect.getdoc(shared)) | texts
+            texts = docstring_entries("Args", inspect.getdoc(shared)) | texts
     of_class = inspect.isclass(part) and not is_dataclass(part)  # an optimizer
     accepted = dict(inspect.signature(part).parameters) if of_class else settings(part)
     return [
@@ -396,7 +399,7 @@ def common_keys(kind: str, part: Any) -> dict[str, str]:
 
     They are those of all parts of the kind, which the section `Keys:` of its package describes.
     """
-    accepted, keys = settings(part), _entries("Keys", importlib.import_module(package(kind)).__doc__)
+    accepted, keys = settings(part), docstring_entries("Keys", importlib.import_module(package(kind)).__doc__)
     return {
         name: text
         for name, text in keys.items()
@@ -404,7 +407,7 @@ def common_keys(kind: str, part: Any) -> dict[str, str]:
     }
 
 
-def _entries(title: str, docstring: str | None) -> dict[str, str]:
+def docstring_entries(title: str, docstring: str | None) -> dict[str, str]:
     """Return the entries of a section of a docstring, such as `Args:`."""
     _, _, section = (docstring or "").partition(f"{title}:\n")
     found, last = dict[str, str](), ""

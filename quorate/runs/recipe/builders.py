@@ -109,6 +109,13 @@ WEIGHTS, VALIDATION = "weights", "validation"
 """Settings of every task: the file with its initial parameters, and the share of the training data for evaluations."""
 VALIDATION_SHARE = "validation_share"
 """The setting of every task by which tuning replaces the test data; a task may have a `validation` of its own."""
+COMMON_TASK_SETTINGS: dict[str, Any] = {
+    WEIGHTS: str,
+    SKIP: bool | dict[str, list[int]],
+    VALIDATION: float,
+    VALIDATION_SHARE: float,
+}
+"""The types of the settings of every task."""
 
 
 def task_function(task: Mapping[str, Any], folder: Path, data: Path | None) -> Any:
@@ -119,18 +126,11 @@ def task_function(task: Mapping[str, Any], folder: Path, data: Path | None) -> A
     """
     accepted = registry.settings(registry.find("task", task.get("name"), folder))
     given = {name: value for name, value in {"data": data, "recipe_folder": folder}.items() if name in accepted}
-    if WEIGHTS in task and WEIGHTS not in accepted:
-        registry.typed(f"[task] `{WEIGHTS}`", str, task[WEIGHTS], f'{WEIGHTS} = "model.safetensors"')
-        task = {key: value for key, value in task.items() if key != WEIGHTS}
-    if SKIP in task and SKIP not in accepted:
-        registry.typed(f"[task] `{SKIP}`", bool | dict[str, list[int]], task[SKIP], f"{SKIP} = true")
-        task = {key: value for key, value in task.items() if key != SKIP}
-    if VALIDATION in task and VALIDATION not in accepted:
-        registry.typed(f"[task] `{VALIDATION}`", float, task[VALIDATION], f"{VALIDATION} = 0.2")
-        task = {key: value for key, value in task.items() if key != VALIDATION}
-    if VALIDATION_SHARE in task:
-        registry.typed(f"[task] `{VALIDATION_SHARE}`", float, task[VALIDATION_SHARE], f"{VALIDATION_SHARE} = 0.2")
-        task = {key: value for key, value in task.items() if key != VALIDATION_SHARE}
+    for name, hint in COMMON_TASK_SETTINGS.items():
+        if name in task and (name not in accepted or name == VALIDATION_SHARE):
+            example = {WEIGHTS: '"model.safetensors"', SKIP: "true"}.get(name, "0.2")
+            registry.typed(f"[task] `{name}`", hint, task[name], f"{name} = {example}")
+            task = {key: value for key, value in task.items() if key != name}
     return partial(registry.build("task", task, given, folder))
 
 
