@@ -61,11 +61,15 @@ _PUBLIC = {
 """What users need, and where it is; it is imported when it is first used, as torch takes seconds."""
 
 
-def __getattr__(name: str) -> Any:
+def _import_public(name: str) -> Any:
     if name in _PUBLIC:
         module = f"quorate.{_PUBLIC[name]}"
         return import_module(f"{module}.run") if name == "run" else getattr(import_module(module), name)
     raise AttributeError(f"module `quorate` has no attribute `{name}`")
+
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+    __getattr__ = _import_public
 
 
 def __dir__() -> list[str]:

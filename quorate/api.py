@@ -1,23 +1,28 @@
 """Quorate from Python, in programs and notebooks: `quorate.run`, `simulate`, `compare`, `sweep`, `load`, `resume`.
 
 result = quorate.run("first_run")  # a ready recipe, or the path of your own
-result = quorate.run(task, program={"name": "local_sgd", "steps": 500})
+result = quorate.run(model, train_data, program="local_sgd", period=8, steps=500)
 result.accuracy, result.metrics, result.model, result.report
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache
 from inspect import signature
+from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from quorate.core.errors import RecipeError
 from quorate.runs import run_folder
-from quorate.runs.progress import progress_bar, shown
-from quorate.runs.recipe.given import Described, source_of
+from quorate.runs.progress import in_notebook, progress_bar, shown, write_line
+from quorate.runs.recipe.given import OF_A_MODEL, Described, source_of
 from quorate.runs.result import Run
 from quorate.runs.run import resume as resume_run
+from quorate.runs.run import sort_places
 from quorate.runs.run import start as run
 from quorate.runs.trackers.selection import Track, use_trackers
 
@@ -27,11 +32,26 @@ if TYPE_CHECKING:
     from quorate.runs.report.target import Target
     from quorate.studies.experiments.experiment import Options
     from quorate.studies.experiments.results import Results
+    from quorate.tasks import AnyData
 
 
-def simulate(what: Described, workers: int | None = None, **options: Any) -> Run:
-    """Simulate a recipe or a task on a number of virtual workers; see `run` for the options."""
-    return run(what, simulate=workers, **options)
+def simulate(what: Described, *given: AnyData | int | None, workers: int | None = None, **options: Any) -> Run:
+    """Simulate a training on virtual workers: `simulate("first_run", 4)`, or `simulate(model, train_data, workers=4)`.
+
+    Args:
+        what: A model, a task or a recipe.
+        given: The training data of a model, and perhaps its test data; then perhaps the number of workers.
+        workers: The number of virtual workers; None for the recipe's, or 8.
+        options: The other arguments of `run`.
+    """
+    data: list[Any] = list(given)
+    if data and isinstance(data[-1], Integral | None):
+        if workers is not None and data[-1] is not None:
+            raise RecipeError("the number of workers is given twice", f"workers={workers}")
+        workers = workers if (number := data.pop()) is None else number
+    if len(data) > 2:
+        raise RecipeError(f"`simulate` got {len(data)} data sets", "quorate.simulate(model, (x, y), (x_test, y_test))")
+    return run(what, *data, simulate=workers, **options)
 
 
 def compare(
@@ -54,7 +74,7 @@ def compare(
             validation data.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
         track: trackers, as in `run`, which receive the simulated runs as one group.
-        options: of `run`, for all recipes; with seeds or tuning, those of `sweep`.
+        options: of `run`, for all recipes, such as `train_data` for models; with seeds or tuning, those of `sweep`.
 
     Returns:
         A table, which a notebook draws, and `print` of `rich`; its caption names the report. With seeds or tuning,
@@ -68,8 +88,9 @@ def compare(
         if any(isinstance(each, Run) for each in what):
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
         chosen, tables, metric = _experiment(seeds or 5, options)
-        sources = [source_of(each, tables) for each in what if not isinstance(each, Run)]
-        with use_trackers(track, "compare"):
+        log = cache(write_line)  # shows each distinct note once
+        sources = [source_of(each, tables, log) for each in what if not isinstance(each, Run)]
+        with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
             found = commands.compare(sources, chosen, tune, wanted(target, metric, mode))
         return Results.of(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
@@ -95,7 +116,7 @@ def _require_direction(target: Target, what: Sequence[Described], options: Mappi
     from quorate.runs.recipe.recipe import resolve
     from quorate.studies.experiments.measure import Until, require_direction
 
-    tables = {key: table for key, table in options.items() if key not in signature(run).parameters}
+    tables = {key: table for key, table in options.items() if key in OF_A_MODEL or key not in signature(run).parameters}
     recipes = (resolve(*source_of(each, tables)) for each in what)
     require_direction(Until(target, "steps"), recipes, Path(options["data"]) if options.get("data") else None)
 
@@ -111,7 +132,7 @@ def sweep(
     track: Track = None,
     **options: Any,
 ) -> Results:
-    """Run a recipe or a task with each combination of some settings' values, and several seeds.
+    """Run a model, a task or a recipe with each combination of some settings' values, and several seeds.
 
     Args:
         values: by a setting's key: {"optimizer.lr": [0.01, 0.1], "algorithm": ["fed_avg", FedProx(mu=0.1)]}.
@@ -120,9 +141,9 @@ def sweep(
         out: the file of the report.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
         track: trackers, as in `run`, which receive the runs as one group.
-        options: `metric`, the measure to compare; `simulate`, `cluster`, `data` and `seed` as in `run`; `processes`,
-            the number of runs at once; `fresh`, whether to repeat stored runs; and tables of the recipe, in place of
-            its own.
+        options: `metric`, the measure to compare; `train_data`, `test_data`, `loss`, `metrics`, `simulate`, `cluster`,
+            `data` and `seed` as in `run`; `processes`, the number of runs at once; `fresh`, whether to repeat stored
+            runs; and tables of the recipe, in place of its own.
 
     Returns:
         The results: `frame()` is a data frame with a row for each run, and `write("table.tex")` a table for a paper.
@@ -131,19 +152,41 @@ def sweep(
     from quorate.studies.experiments.measure import wanted
     from quorate.studies.experiments.results import Results
 
+    if not isinstance(values, Mapping):
+        raise RecipeError(
+            f"the second argument of `sweep` holds the values of settings, but is a `{type(values).__name__}`",
+            'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
+        )
     chosen, tables, metric = _experiment(seeds, options)
-    with use_trackers(track, "sweep"):
-        found = commands.sweep(source_of(what, tables), values, chosen, wanted(target, metric, mode))
+    source = source_of(what, tables, write_line)
+    with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
+        found = commands.sweep(source, values, chosen, wanted(target, metric, mode))
     return Results.of(found, f"Sweep of {', '.join(values)}", Path(out))
+
+
+@contextmanager
+def _show_runs(options: Options) -> Iterator[Options]:
+    """Show in a notebook which share of an experiment's runs is done."""
+    if not in_notebook():
+        yield options
+        return
+    with progress_bar(100, label="runs, in percent") as progress:
+        yield replace(options, progress=lambda done, total: progress(100 * done // max(total, 1), {}))
 
 
 def _experiment(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str, Any], str | None]:
     """Return the options of an experiment, the tables among them, and the measure."""
     from quorate.studies.experiments.experiment import Options
 
-    rest = dict(given)
-    cluster, data = (None if (path := rest.pop(name, None)) is None else Path(path) for name in ("cluster", "data"))
+    if "on_evaluation" in given:
+        raise RecipeError(
+            "`on_evaluation` is for single runs: those of an experiment run in other processes, or are reused",
+            'leave it out; the column "run" of `frame()` has the folder of each: quorate.load(folder).metrics',
+        )
+    rest, cluster, data = sort_places(given)
     first, workers, processes = (rest.pop(name, None) for name in ("seed", "simulate", "processes"))
+    if rest.get("train_data") is not None and workers is not None:
+        rest["workers"] = workers  # some defaults depend on it
     chosen = Options(seeds, first or 0, workers, cluster, data, processes, fresh=bool(rest.pop("fresh", False)))
     return chosen, rest, rest.pop("metric", None)
 
@@ -167,5 +210,5 @@ def resume(folder: Path | str, data: Path | str | None = None, *, track: Track =
     """
     recipe = run_folder.recipe_of(Path(folder))
     with use_trackers(track), progress_bar(recipe.steps) as progress:
-        resume_run(Path(folder), None if data is None else Path(data), progress, show=shown())
+        resume_run(Path(folder), None if data is None else Path(data), progress, show=shown() and not in_notebook())
     return Run(Path(folder))

@@ -80,8 +80,6 @@ def test_recipes_are_compared_and_swept_by_several_seeds(tmp_path, monkeypatch):
 def test_mistakes_are_refused(tmp_path):
     with pytest.raises(RecipeError, match="exclude each other"):
         quorate.run("first_run", simulate=2, workers=2)
-    with pytest.raises(RecipeError, match="put the task into a function of a module"):
-        quorate.run(blobs(), workers=2)
     with pytest.raises(RecipeError, match="did you mean `first_run`"):
         quorate.run("frist_run")
     with pytest.raises(RunError, match="is not a run folder"):

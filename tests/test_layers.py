@@ -196,9 +196,10 @@ def test_every_module_has_a_docstring():
 
 
 def test_nothing_is_unpickled_or_evaluated():
-    # Between a process and the helpers that it has started itself, over a pair of sockets without a name.
+    # Between a process and those that it has started itself, over a pair of sockets or a pipe without a name.
     assert offenders("", ("pickle", "cloudpickle", "dill", "marshal", "shelve")) == [
-        ("engines/local_training/shared_memory.py", "pickle")
+        ("engines/local_training/shared_memory.py", "pickle"),
+        ("runs/recipe/handover.py", "cloudpickle"),
     ]
     assert [file for file, tree in TREES.items() if names(tree) & {"eval", "exec", "torch.load"}] == []
     allowing = [

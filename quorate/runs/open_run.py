@@ -133,6 +133,8 @@ class OpenRun:
     """Measures of other trainings, by name, with which the diagnosis compares the run's."""
     stop: StopCheckpoint | None = None
     """Writes a checkpoint when a signal stops the run; None: a signal stops it at once."""
+    poll: Callable[[], None] | None = None
+    """Is called repeatedly while this process waits for the workers that it has started."""
 
     @cached_property
     def facts(self) -> Mapping[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -10,20 +11,31 @@ from typing import Any
 from quorate.core import units
 from quorate.runs.console import TextConsole
 
-err_console = TextConsole(stderr=True)
+err_console = TextConsole(stderr=True, force_jupyter=False)
 Write = Callable[[str], None]
 """Takes a line of a log."""
 _PAUSE = 60.0  # seconds between two lines
 
 
+def in_notebook() -> bool:
+    """Return whether this process is the kernel of a notebook."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
 def shown() -> bool:
     """Return whether a person is watching, for whom progress is drawn."""
-    return err_console.is_terminal or err_console.is_jupyter
+    return in_notebook() or err_console.is_terminal
 
 
 def write_line(text: str) -> None:
     """Write a line of a log."""
-    err_console.print(text, markup=False)
+    if in_notebook():
+        from quorate.runs.notebook import display_note
+
+        display_note(text)
+    else:
+        err_console.print(text, markup=False)
 
 
 def _written(measures: Mapping[str, float]) -> str:
@@ -78,6 +90,12 @@ def progress_bar(
     """
     if not (shown() if show is None else show):
         yield ProgressLines(steps, label, write).update
+        return
+    if in_notebook():
+        from quorate.runs.notebook import display_progress
+
+        with display_progress(steps, label, _written) as callback:
+            yield callback
         return
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 

@@ -252,7 +252,8 @@ class RunRecorder:
             if self._more is not None and each.parameters is not None:
                 evaluated = evaluated | dict(self._more(each.parameters))
         self._last_metrics = {**self._last_metrics, **each.metrics}
-        if evaluated or is_due(self._settings.metrics, step):
+        is_joined = self._writer != 0 and self.evaluates(step)  # `merge` adds this line to rank 0's
+        if evaluated or is_joined or is_due(self._settings.metrics, step):
             self._line(step, each.now, each.bytes, {**self._last_metrics, **evaluated})
         if evaluated and self._best is not None and each.parameters is not None:
             try:
@@ -435,16 +436,24 @@ def merge(folder: Path, size: int) -> None:
     outlier_scores.merge(folder)
     own = [read_lines(metrics_path(folder, rank)) for rank in range(1, size)]
     lines = read_lines(metrics_path(folder, 0))
-    for line in lines:
-        if "ranks" in line or (not any(own) and size > 1):  # joined already, before a crash
-            continue
-        until = [[each for each in theirs if each["step"] <= line["step"]] for theirs in own]
-        last = [line, *[theirs[-1] for theirs in until if theirs]]
-        present = [each for each in last if each["step"] == line["step"]]  # the others have left
-        losses = [each["train_loss"] for each in present if each["train_loss"] is not None]
-        line["ranks"] = len(present)
-        line["bytes"] = sum(each["bytes"] for each in last)
-        line["train_loss"] = sum(losses) / len(losses) if losses else None
+    if any(own) or size == 1:
+        lines = [join_line(line, own) for line in lines]
     write_lines(metrics_path(folder, 0), lines)
     for rank in range(1, size):
         metrics_path(folder, rank).unlink(missing_ok=True)
+
+
+def join_line(line: dict[str, Any], others: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Any]:
+    """Return a line of rank 0 with the mean loss and the summed bytes of all real workers.
+
+    Args:
+        others: The lines of each other worker.
+    """
+    if "ranks" in line:  # joined already, before a crash
+        return line
+    until = [[each for each in theirs if each["step"] <= line["step"]] for theirs in others]
+    last = [line, *[theirs[-1] for theirs in until if theirs]]
+    present = [each for each in last if each["step"] == line["step"]]  # the others have left
+    losses = [each["train_loss"] for each in present if each["train_loss"] is not None]
+    mean = sum(losses) / len(losses) if losses else None
+    return line | {"ranks": len(present), "bytes": sum(each["bytes"] for each in last), "train_loss": mean}

@@ -11,6 +11,7 @@ from typing import Any
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.jsonl import read_lines
 from quorate.runs import run_folder, workloads
@@ -77,6 +78,27 @@ class Run:
         """The report, an HTML file that needs no network."""
         return self.folder / "report.html"
 
+    def export(self, path: Path | str) -> Path:
+        """Write the trained model to a file, as `quorate export` does; also if a notebook has defined the model.
+
+        Args:
+            path: The file, whose suffix selects the format: `.safetensors` for the state dict, `.pt2` for
+                `torch.export.load`, or `.onnx`. For a folder of `transformers`, use `model.save_pretrained`.
+
+        Raises:
+            QuorateError: if the suffix is unknown, or the model can't be loaded or written.
+        """
+        from quorate.runs import final_model
+
+        writers = {
+            ".safetensors": final_model.to_safetensors,
+            ".pt2": final_model.to_torch_export,
+            ".onnx": final_model.to_onnx,
+        }
+        if Path(path).suffix not in writers:
+            raise RunError(f"the name `{path}` must end with one of {', '.join(writers)}", 'run.export("model.pt2")')
+        return writers[Path(path).suffix](final_model.load_for_inputs(self.folder), Path(path))
+
     def __repr__(self) -> str:
         facts = self.facts
         if not facts["result"]:
@@ -86,7 +108,7 @@ class Run:
     def _repr_html_(self) -> str:
         from quorate.runs.report.sketch import sketch
 
-        return sketch(repr(self).splitlines(), self.metrics)
+        return sketch(repr(self).splitlines(), self.metrics, "rounds" if self.facts.get("federated") else "steps")
 
 
 def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float | None = None) -> list[str]:

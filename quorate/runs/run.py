@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import cache, partial
+from inspect import isfunction
+from os import PathLike
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -16,22 +20,26 @@ from typing import TYPE_CHECKING, Any
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.core.memory import keep_freed_memory
 from quorate.core.registry import typed
+from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
 from quorate.runs import engines, run_folder, workloads
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
-from quorate.runs.progress import progress_bar, shown
-from quorate.runs.recipe.given import Described, recipe_of
+from quorate.runs.progress import progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
 from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
-from quorate.tasks import Task
+from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
+    from quorate.core.cluster import Cluster
     from quorate.runs.engines.elastic import Options
+    from quorate.runs.recipe.given import Described
 
 
 @track_imports()
@@ -45,6 +53,7 @@ def begin(
     log: Log = lambda text: None,
     more: Mapping[str, Any] | None = None,
     show: bool = False,
+    watch: Callable[[OpenRun], AbstractContextManager[None]] = lambda run: nullcontext(),
 ) -> dict[str, Any]:
     """Run a recipe.
 
@@ -57,6 +66,7 @@ def begin(
         log: is called with a line of text for each event, such as a worker that leaves.
         more: further entries of `run.json`, e.g. the settings of a proof; see `quorate.runs.observers`.
         show: whether processes that this one starts draw the progress.
+        watch: returns a context in which the prepared run is carried out.
 
     Returns:
         The run's result: accuracy, loss, steps, clock_seconds, wall_seconds, bytes, parameters_sha256, run.
@@ -80,7 +90,9 @@ def begin(
     if result is not None:
         return result
     where, (settled, training, _) = create()
-    return _carry_out(chosen, OpenRun(where, settled, size, lambda: training, progress, log, show))
+    run = OpenRun(where, settled, size, lambda: training, progress, log, show)
+    with watch(run):
+        return _carry_out(chosen, run)
 
 
 def _carry_out(engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -113,9 +125,6 @@ def simulate(
 ) -> dict[str, Any]:
     """Run a recipe on the simulator; see `begin`."""
     return begin(recipe, "simulator", size, out, data, progress, log, more)
-
-
-_simulate_recipe = simulate  # `start` has an argument of that name
 
 
 def processes(
@@ -243,81 +252,119 @@ def configured(recipe: Recipe, seed: int | None, workers: int | None, cluster: P
 
 def start(
     what: Described,
+    train_data: AnyData | None = None,
+    test_data: AnyData | None = None,
     *,
+    loss: Callable[..., Tensor] | None = None,
+    metrics: Mapping[str, Callable[..., float]] | None = None,
     simulate: int | None = None,
     workers: int | None = None,
     out: Path | str | None = None,
     data: Path | str | None = None,
     seed: int | None = None,
-    cluster: Path | str | None = None,
-    on_evaluation: Callable[[int, dict[str, float]], None] | None = None,
+    cluster: Path | str | Mapping[str, Any] | Cluster | None = None,
+    on_evaluation: Callable[[int, dict[str, float]], object] | None = None,
     track: Track = None,
     **tables: Any,
 ) -> Run:
-    """Run a recipe or a task, as `quorate run` does: simulated, or on real processes of this machine.
+    """Train a model, a task or a recipe, as `quorate run` does: simulated, or on real processes of this machine.
 
     Args:
-        what: the name of a ready recipe, a recipe's path, a recipe as a mapping, a `Task`, or a function that returns
-            one. A task alone is trained by `synchronous_sgd` with Adam, for 300 steps with a batch of 32 per worker.
-        simulate: the number of simulated workers; None for the recipe's.
-        workers: the number of real processes instead; the task must then be a recipe's, or a function in a module.
-        out: the run's folder; None for a new one below `runs/`.
-        data: the folder of data sets, for tasks that read files.
-        cluster: a file that describes the simulated machines.
-        on_evaluation: called with the steps done and the measures, after each evaluation of a simulated run.
-        track: where metrics are sent: "mlflow", "wandb", a `quorate.Tracker`, or a list of them.
-        tables: of the recipe, in place of its own: `optimizer={"name": "sgd", "lr": 0.1}`, `program="gossip"`; or parts
-            as objects: `algorithm=FedProx(mu=0.1)`, `codec=TopK(0.01)`.
+        what: A module, of which a copy is trained from its present weights, or a function that builds one; a `Task`, or
+            a function that returns one; or a recipe: the name of a ready one, a path, or a mapping. Without a recipe,
+            the default is `synchronous_sgd` with Adam, for 300 steps with a batch of 32 per worker.
+        train_data: The training data of a model: (x, y) with tensors, arrays or data frames, a data set, or a
+            DataLoader, whose batch size is then that of each worker.
+        test_data: The test data of a model, in the same forms; None holds out a fifth of the training data.
+        loss: The loss of a model, (output, y) -> mean over the batch; None guesses it from outputs and targets.
+        metrics: The metrics of a model by name, (output, y) -> float; None for the accuracy of a classifier.
+        simulate: The number of simulated workers; None for the recipe's, or 8.
+        workers: The number of real processes instead.
+        out: The run's folder; None for a new one below `runs/`.
+        data: The folder of data sets, for tasks that read files.
+        cluster: The simulated machines: a file, the name of a ready one, or the table [cluster] as a mapping.
+        on_evaluation: A function that is called in this process after each evaluation, the last one included, with the
+            steps done and their line of `metrics.jsonl`: `train_loss`, `test_loss`, the metrics, `bytes` and the
+            times. An exception from it stops the run.
+        track: Where metrics are sent: "mlflow", "wandb", a `quorate.Tracker`, or a list of them.
+        tables: Tables of the recipe, in place of its own: `optimizer={"name": "sgd", "lr": 0.1}`, `program="gossip"`;
+            parts as objects: `algorithm=FedProx(mu=0.1)`, `optimizer=lambda params: SGD(params, lr=0.1)`; and the short
+            forms `period=8`, `steps`, `epochs`, `rounds`, `batch` and `lr`.
 
     Returns:
-        The finished run; a notebook draws it.
+        The finished run, whose `model` is the trained module; a notebook draws it.
 
     Raises:
         QuorateError: for a mistake in the recipe, the data or the task.
     """
+    from quorate.core.log import Problem
+    from quorate.runs.recipe.given import load_task_once, pack_objects, recipe_of
+
     if simulate is not None and workers is not None:
         raise RecipeError("simulate and workers exclude each other", "give one of them")
-    if workers is not None and isinstance(what, Task):
-        raise RecipeError(
-            "real processes can't take a task from this program's memory",
-            "put the task into a function of a module, and give the function",
-        )
-    recipe = recipe_of(what, tables)
-    recipe = configured(recipe, seed, workers if workers is not None else simulate, _path(cluster))
-    where, files, size = _path(out), _path(data), recipe.workers
+    if on_evaluation is not None and workers is not None and engines.launched() is not None:
+        raise RecipeError("`on_evaluation` is not possible under torchrun", "leave it out, and read `run.metrics`")
+    tables |= {"train_data": train_data, "test_data": test_data, "loss": loss, "metrics": metrics}
+    tables, cluster_file, files = sort_places({**tables, "cluster": cluster, "data": data})
+    show_once = cache(write_line)
+
+    def log(text: str) -> None:
+        if isinstance(text, Problem):  # something that the user should change
+            warnings.warn(QuorateWarning(str(text)), stacklevel=2)
+        elif not isinstance(what, str | Path | Mapping):
+            show_once(text)
+
+    size = workers if workers is not None else simulate
+    if train_data is not None and size is not None:
+        tables["workers"] = size  # some defaults depend on it
+    recipe = configured(recipe_of(what, tables, show_once), seed, size, cluster_file)
+    if workers is not None:
+        if train_data is None and isfunction(what):
+            recipe = load_task_once(recipe, files)
+        pack_objects(recipe)  # refuses before there is a folder
+    engine, watch = "simulator" if workers is None else "processes", partial(_watch, on_evaluation, workers is None)
     with use_trackers(track):
-        if workers is None:
-            with progress_bar(recipe.steps, label=recipe.name) as progress:
-                report = progress if on_evaluation is None else _with_callback(progress, on_evaluation)
-                result = _simulate_recipe(recipe, size, where, files, report, _warn_of_problem)
+        return Run(Path(begin(recipe, engine, recipe.workers, _path(out), files, log=log, watch=watch)["run"]))
+
+
+def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:
+    """Return the tables among some options, the cluster's file, and the folder of data sets.
+
+    Raises:
+        RecipeError: if `data` is no folder.
+    """
+    tables = dict(options)
+    cluster, data = tables.pop("cluster", None), tables.pop("data", None)
+    if not isinstance(data, str | PathLike | None):
+        raise RecipeError(
+            f"`data` is the folder of a recipe's data sets, but is a `{type(data).__name__}`",
+            "give the data of a model as train_data=...",
+        )
+    if isinstance(cluster, str | PathLike | None):
+        return tables, _path(cluster), _path(data)
+    return tables | {"cluster": cluster}, None, _path(data)
+
+
+@contextmanager
+def _watch(callback: Callable[[int, dict[str, float]], object] | None, simulated: bool, run: OpenRun) -> Iterator[None]:
+    """Draw the progress of a run, and pass its evaluations to a function."""
+    from quorate.runs.evaluations import EvaluationFollower
+
+    last = run.recipe.steps or run.recipe.tables["program"].get("rounds")
+    task = run.training.task
+    stops_early = getattr(task, "early_stopping", run.recipe.early_stopping) != EarlyStoppingSettings()
+    with progress_bar(last, label=run.recipe.name) as progress:
+        metrics = getattr(task, "metrics", ())
+        follower = EvaluationFollower(run.where, callback, metrics, lambda step: stops_early or step == last, progress)
+        if simulated:
+            run.progress = follower.update
         else:
-            result = begin(recipe, "processes", size, where, files, log=_warn_of_problem, show=shown())
-    return Run(Path(result["run"]))
+            run.poll = follower.poll
+        yield
+        follower.finish()
 
 
-def _warn_of_problem(text: str) -> None:
-    """Pass a line of the log on as a warning, if it is about something that the user should change."""
-    from quorate.core.log import Problem
-
-    if isinstance(text, Problem):
-        warnings.warn(QuorateWarning(str(text)), stacklevel=2)
-
-
-def _with_callback(progress: Progress | None, callback: Callable[[int, dict[str, float]], None]) -> Progress:
-    """Return a progress function that also calls another one, once for each evaluation."""
-    last: list[dict[str, float]] = [{}]
-
-    def both(step: int, measures: dict[str, float]) -> None:
-        if progress is not None:
-            progress(step, measures)
-        if measures is not last[0] and measures:
-            last[0] = measures
-            callback(step, dict(measures))
-
-    return both
-
-
-def _path(given: Path | str | None) -> Path | None:
+def _path(given: PathLike[str] | str | None) -> Path | None:
     return None if given is None else Path(given)
 
 

@@ -16,10 +16,10 @@ Keys:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from torch import Tensor, nn
 
@@ -29,8 +29,13 @@ from quorate.core.settings import BufferSettings, EarlyStoppingSettings, Trainin
 from quorate.tasks.data import Data as Data
 
 if TYPE_CHECKING:
+    from torch.utils.data import Dataset
+
     from quorate.tasks.data.new_rows import NewRows
     from quorate.tasks.models.identity import BaseIdentity
+
+AnyData: TypeAlias = "Data | Dataset[Any] | Sized | Iterable[Any]"
+"""Data in any form that a task converts: (x, y), a data set, a DataLoader, or a mapping of columns."""
 
 RECORDED = frozenset(["step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "ranks"])
 """What `metrics.jsonl` holds of every run."""
@@ -42,7 +47,7 @@ class Task:
 
     Args:
         model: builds the module; initial parameters may be drawn from torch's global random state, which is seeded for
-            the call.
+            the call. Or a module: each run trains a copy, from the weights that the module has when the run begins.
         loss: (output, y) -> scalar, the *mean* over the batch's samples; or `quorate.tasks.own_loss`, of a
             model that computes it itself.
         train: training data, divided among the workers: `Data(x, y)` or (x, y) with tensors, arrays or data frames; a
@@ -104,7 +109,40 @@ class Task:
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""
 
+    if TYPE_CHECKING:  # the arguments may have more types than the attributes, to which they are converted
+
+        def __init__(
+            self,
+            model: nn.Module | Callable[[], nn.Module],
+            loss: Callable[..., Tensor],
+            train: AnyData,
+            test: AnyData,
+            metrics: Mapping[str, Callable[..., float]] = ...,
+            l2: float = ...,
+            weights: Path | None = ...,
+            training: TrainingSettings = ...,
+            buffers: BufferSettings = ...,
+            unfreeze: Mapping[str, int] = ...,
+            distance_correlation: Mapping[str, float] = ...,
+            describe: Callable[[Tensor], Mapping[str, str]] | None = ...,
+            attributes: Mapping[str, Sequence[int]] = ...,
+            read_rows: Callable[[Path], NewRows] | None = ...,
+            settled: Mapping[str, Any] = ...,
+            notes: Sequence[str] = ...,
+            tokens: int = ...,
+            cautions: Mapping[str, str] = ...,
+            early_stopping: EarlyStoppingSettings = ...,
+            guess: Callable[[Tensor], Tensor] | None = ...,
+            pretrained: bool = ...,
+            base_model: BaseIdentity | None = ...,
+            validation: AnyData | None = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
+        if isinstance(self.model, nn.Module):
+            from quorate.tasks.models.module_copies import ModuleCopies
+
+            object.__setattr__(self, "model", ModuleCopies(self.model))
         if taken := RECORDED & self.metrics.keys():
             name = min(taken)
             raise RecipeError(f"a metric can't be named `{name}`, as a column of each run's records", f"own_{name}")

@@ -12,6 +12,7 @@ import copy
 import inspect
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -23,6 +24,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.tasks.models.module_copies import copy_module
 from quorate.training.optimizer import Optimizer, Update, state_key
 
 _STEPS = "steps"
@@ -39,7 +41,7 @@ class OwnOptimizer(Optimizer):
     Args:
         name: of the function.
         make: (model, **settings) -> optimizer, or (optimizer, scheduler). If its first argument is called `params` or
-            `parameters`, it gets the model's parameters.
+            `parameters`, or if it can't take a model, it gets the model's parameters.
         scheduler_interval: steps of the optimizer for each of the scheduler; 1, or the steps of an epoch.
     """
 
@@ -101,9 +103,8 @@ class OwnOptimizer(Optimizer):
             RecipeError: if the function fails, or returns something else.
         """
         first = next(iter(inspect.signature(self.make).parameters), "")
-        given = list(model.parameters()) if first in ("params", "parameters") else model
         try:
-            made = self.make(given, **self.settings)
+            made = self._call(model, takes_parameters=first in ("params", "parameters"))
         except Exception as error:
             raise RecipeError(f"optimizer `{self.name}` failed: {short(error)}") from error
         optimizer, scheduler = made if isinstance(made, tuple) and len(made) == 2 else (made, None)
@@ -120,6 +121,17 @@ class OwnOptimizer(Optimizer):
         if scheduler is not None:
             self._check_scheduler(scheduler)
         return optimizer, scheduler
+
+    def _call(self, model: nn.Module, *, takes_parameters: bool) -> Any:
+        """Call the function with the model; with its parameters if it takes those, as `lambda p: SGD(p)` does."""
+        if takes_parameters:
+            return self.make(list(model.parameters()), **self.settings)
+        try:
+            return self.make(model, **self.settings)
+        except TypeError:
+            with suppress(Exception):  # the first error is reported
+                return self.make(list(model.parameters()), **self.settings)
+            raise
 
     def _check_scheduler(self, scheduler: Any) -> None:
         """Refuse a scheduler that `scheduler.step()` does not advance."""
@@ -147,13 +159,18 @@ class OwnUpdate(Update):
     @cached_property
     def _made(self) -> tuple[dict[str, nn.Parameter], torch.optim.Optimizer, Any]:
         assert self.layout.module is not None
-        module = _copy_module(self.layout.module)
+        module = copy_module(self.layout.module)
         for name, parameter in module.named_parameters():
             if name in dict(self.layout.first_steps):  # the function may leave out frozen parameters
                 parameter.requires_grad_(True)
         optimizer, scheduler = self.optimizer.made_for(getattr(module, "model", module))
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         named = dict(module.named_parameters())
+        if not held & set(map(id, named.values())):
+            raise RecipeError(
+                f"the optimizer of `{self.optimizer.name}` holds the parameters of another model than the trained one",
+                "build it from the function's argument: optimizer=lambda params: torch.optim.SGD(params, lr=0.1)",
+            )
         for name, first in self.layout.first_steps:
             if id(named[name]) not in held:
                 raise RecipeError(
@@ -318,9 +335,3 @@ def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]
 def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a group; schedulers change a learning rate that is a tensor in place."""
     return {key: each.clone() if isinstance(each, Tensor) else each for key, each in group.items() if key != "params"}
-
-
-def _copy_module(module: nn.Module) -> nn.Module:
-    """Copy a module, also one that holds results of a forward pass, as with `torch.nn.utils.weight_norm`."""
-    held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, Tensor)]
-    return copy.deepcopy(module, {id(each): each.detach() for each in held if not each.is_leaf})

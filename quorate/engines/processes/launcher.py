@@ -7,8 +7,10 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from quorate.core.errors import QuorateError, RunError
@@ -19,16 +21,26 @@ from quorate.core.stop_signals import EXIT_STATUSES
 from quorate.engines import PeerError
 
 _GRACE = 8.0  # seconds in which the others may report their errors, once one has failed
+_POLL = 0.2  # seconds between two calls of `poll`
+_PIPE = "QUORATE_PIPE"  # the descriptor of a worker's pipe from its launcher
 _LAUNCHER = "QUORATE_LAUNCHER"  # the launcher's process id, in the environment of its workers
 
 
-def launch(commands: Sequence[Sequence[str]], private: Path, may_leave: Collection[int] = ()) -> None:
+def launch(
+    commands: Sequence[Sequence[str]],
+    private: Path,
+    may_leave: Collection[int] = (),
+    poll: Callable[[], None] | None = None,
+    objects: bytes | None = None,
+) -> None:
     """Run one command per rank, and wait until all have ended.
 
     Args:
         commands: by rank.
         private: a folder for this run alone, to which workers report their errors.
         may_leave: ranks that may be killed without ending the run.
+        poll: A function that is called repeatedly while the workers run; an exception from it stops them.
+        objects: Bytes that each worker receives through a pipe; see `read_from_launcher`.
 
     Raises:
         KeyboardInterrupt: if a signal to this process or to a worker has stopped the run.
@@ -40,9 +52,9 @@ def launch(commands: Sequence[Sequence[str]], private: Path, may_leave: Collecti
     workers: list[subprocess.Popen[bytes]] = []
     try:
         for command in commands:
-            workers.append(subprocess.Popen(command, env=os.environ | own))
-        _supervise(workers, may_leave)
-    except (KeyboardInterrupt, SystemExit) as stop:
+            workers.append(_start(command, os.environ | own, objects))
+        _supervise(workers, may_leave, poll)
+    except BaseException as stop:
         for worker in workers:  # the signal may have been for this process only
             worker.terminate()
         _supervise(workers, ())
@@ -63,12 +75,45 @@ def launch(commands: Sequence[Sequence[str]], private: Path, may_leave: Collecti
         raise _root_cause(codes, private)
 
 
-def _supervise(workers: Sequence[subprocess.Popen[bytes]], may_leave: Collection[int]) -> None:
+def _start(command: Sequence[str], environment: dict[str, str], objects: bytes | None) -> subprocess.Popen[bytes]:
+    if objects is None:
+        return subprocess.Popen(command, env=environment)
+    source, sink = os.pipe()
+
+    def write() -> None:
+        with suppress(BrokenPipeError), open(sink, "wb") as pipe:  # the worker may end without reading
+            pipe.write(objects)
+
+    threading.Thread(target=write, daemon=True).start()
+    try:
+        return subprocess.Popen(command, env=environment | {_PIPE: str(source)}, pass_fds=[source])
+    finally:
+        os.close(source)
+
+
+def read_from_launcher() -> bytes | None:
+    """Return the bytes that the parent process has given to `launch`, once; None if there are none."""
+    number = os.environ.pop(_PIPE, None)
+    if number is None or os.environ.get(_LAUNCHER) != str(os.getppid()):
+        return None
+    if not os.readlink(f"/proc/self/fd/{int(number)}").startswith("pipe:"):  # never a file, named pipe or socket
+        return None
+    with open(int(number), "rb") as pipe:
+        return pipe.read()
+
+
+def _supervise(
+    workers: Sequence[subprocess.Popen[bytes]], may_leave: Collection[int], poll: Callable[[], None] | None = None
+) -> None:
     """Wait until all workers have ended, or until some seconds after one has failed."""
+    polled = time.monotonic()
     while any(worker.poll() is None for worker in workers):
         if any(_failed(rank, worker, may_leave) for rank, worker in enumerate(workers)):
             _wait(workers, _GRACE)
             break
+        if poll is not None and time.monotonic() >= polled + _POLL:
+            poll()
+            polled = time.monotonic()
         time.sleep(0.02)
 
 

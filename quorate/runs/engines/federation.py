@@ -46,7 +46,7 @@ class Federation(Engine):
 
         facts = run_folder.read(run.where)
         if facts.get("here"):
-            return local.launch_processes(run.where, run.size, run.show)
+            return local.launch_processes(run.where, run.size, run.show, run.poll)
         return local.resume_server(run.where, run.progress)
 
     def inform(self, where: Path) -> None:

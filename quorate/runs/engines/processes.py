@@ -13,6 +13,7 @@ from quorate.engines.processes.launcher import launch
 from quorate.runs import run_folder
 from quorate.runs.engines import Engine
 from quorate.runs.open_run import Log, OpenRun
+from quorate.runs.recipe.given import pack_objects
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.training.prepared import PreparedTask
@@ -59,5 +60,5 @@ class Processes(Engine):
                 [*words, str(rank), str(size), str(Path(private) / "store"), *["--show"] * (run.show and rank == 0)]
                 for rank in range(size)
             ]
-            launch(commands, Path(private), run.recipe.plan(size).may_leave)
+            launch(commands, Path(private), run.recipe.plan(size).may_leave, run.poll, pack_objects(run.recipe))
         return dict(run_folder.read(where)["result"])

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from importlib import import_module
@@ -32,6 +32,7 @@ from quorate.runs.federation.auditor_keys import has_auditors, load_auditor_key
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.operators import ENGINE, Ports
 from quorate.runs.federation.server import run_server
+from quorate.runs.recipe.given import pack_objects
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 
@@ -81,7 +82,7 @@ def resume_server(where: Path, progress: Progress | None = None) -> dict[str, An
     return roles.serve(run_folder.recipe_of(where), identity, where, data, ports, progress)
 
 
-def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
+def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None] | None = None) -> dict[str, Any]:
     """Start a server and its clients on this machine, which communicate over TLS, and wait for the end of the run.
 
     Client i has shard i of the data, as in a simulation, and the result is the simulation's. Masked updates are
@@ -89,6 +90,7 @@ def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
 
     Args:
         show: whether the server draws a table of its rounds.
+        poll: A function that is called repeatedly while the processes run.
     """
     with tempfile.TemporaryDirectory(prefix="quorate-") as private:
         identities = Path(private) / "federation"
@@ -104,7 +106,7 @@ def launch_processes(where: Path, size: int, show: bool) -> dict[str, Any]:
             for number in range(size + 1 + is_audited)
         ]
         commands[size] += ["--show"] if show else []
-        launch(commands, Path(private), may_leave=range(size))
+        launch(commands, Path(private), range(size), poll, pack_objects(run_folder.recipe_of(where)))
     return dict(run_folder.read(where)["result"])
 
 

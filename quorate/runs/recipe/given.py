@@ -1,34 +1,44 @@
 """Recipes of what a Python program gives: a name, a path, a mapping, or a task with its tables as keywords.
 
 Parts can be given as objects, too: `algorithm=FedProx(mu=0.1)`, `aggregator=partial(trimmed_mean, f=2)`. A recipe calls
-what no module holds `quorate.runs.recipe.given:task_1`. It lives as long as the program; the run's folder keeps
-everything but its code.
+what no module holds `quorate.runs.recipe.given:task_NUMBER`. It lives as long as the program, which hands it to the
+workers that it starts; the run's folder keeps everything but its code.
 """
 
 from __future__ import annotations
 
 import inspect
 import json
+import re
+import secrets
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from importlib import import_module
 from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
+from torch import nn
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.user_modules import forget_changed
+from quorate.runs.recipe import handover
+from quorate.runs.recipe.builders import load_task
+from quorate.runs.recipe.keywords import list_program_settings, merge_keywords
 from quorate.runs.recipe.recipe import Recipe, parse_tables, read_text, resolve
 from quorate.runs.recipe.schema import OF_LISTS
 from quorate.tasks import Task
+from quorate.tasks.models.module_copies import detach_model
 
-Described = str | Path | Mapping[str, Any] | Task | Callable[[], Task]
-"""What can be run: a ready recipe's name or a recipe's path, the recipe as a mapping, a task, or a task's function."""
+Described = str | Path | Mapping[str, Any] | Task | Callable[[], Task] | nn.Module | Callable[[], nn.Module]
+"""What can be run: a recipe's name, path or tables; a task or its function; with data, a model or its function."""
+
+OF_A_MODEL = ("train_data", "test_data", "loss", "metrics")
+"""The keywords that make a task of a model."""
 
 _OF_A_TASK: dict[str, Any] = {
     "program": {"name": "synchronous_sgd", "steps": 300, "batch": 32},
@@ -37,7 +47,8 @@ _OF_A_TASK: dict[str, Any] = {
 """The recipe of a task that is given without one."""
 
 _GIVEN: dict[str, Any] = {}
-_NUMBERS = count(1)
+_NUMBERS = count(10**11 + secrets.randbelow(8 * 10**11))
+"""They differ between programs, so that the name in a stored run never finds another object of a later one."""
 
 
 class Source(NamedTuple):
@@ -52,28 +63,85 @@ class Source(NamedTuple):
     folder: Path
 
 
-def recipe_of(what: Described, tables: Mapping[str, Any]) -> Recipe:
-    """Return the recipe of what can be run, some of its tables replaced."""
-    return resolve(*source_of(what, tables))
+def recipe_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
+    """Return the recipe of what can be run, some of its tables replaced; see `source_of`."""
+    return resolve(*source_of(what, tables, log))
 
 
-def source_of(what: Described, tables: Mapping[str, Any]) -> Source:
-    """Return the tables of what can be run, some of them replaced."""
+def source_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Source:
+    """Return the tables of what can be run, some of them replaced.
+
+    Args:
+        tables: Tables and their short forms; for a model, also the keywords `OF_A_MODEL`.
+        log: Receives what was guessed for a model.
+
+    Raises:
+        QuorateError: if it can't be run, or a model's data can't be used.
+    """
     forget_changed()
-    given = {key: table_of(key, table) for key, table in tables.items()}
+    of_model = {key: tables[key] for key in OF_A_MODEL if tables.get(key) is not None}
+    given = {key: table_of(key, table) for key, table in tables.items() if key not in OF_A_MODEL}
+    _require_fitting(what, of_model)
     if isinstance(what, str | Path):
         path, text = read_text(Path(what))
-        return Source({**parse_tables(text, path.stem), **given}, path.stem, path.resolve().parent)
+        folder = path.resolve().parent
+        return Source(merge_keywords(parse_tables(text, path.stem), given, folder), path.stem, folder)
     if isinstance(what, Mapping):
-        return Source({**json.loads(json.dumps(what, default=str)), **given}, "recipe", Path.cwd())
-    whole = _OF_A_TASK | given | {"task": {"name": named(what)}}
+        whole = merge_keywords(json.loads(json.dumps(what, default=str)), given, Path.cwd())
+        return Source(whole, "recipe", Path.cwd())
+    if of_model:
+        return _source_of_model(what, of_model, given, log or (lambda text: None))
+    whole = merge_keywords(_OF_A_TASK, given, Path.cwd()) | {"task": {"name": named(cast("Task", what))}}
     return Source(whole, getattr(what, "__name__", "task") if inspect.isfunction(what) else "task", Path.cwd())
+
+
+def _require_fitting(what: Any, of_model: Mapping[str, Any]) -> None:
+    """Refuse a model without data, data without a model, and what can't be run at all."""
+    is_model = isinstance(what, nn.Module) or (isinstance(what, type) and issubclass(what, nn.Module))
+    if isinstance(what, str | Path | Mapping | Task):
+        if of_model:
+            key = next(iter(of_model))
+            raise RecipeError(
+                f"`{key}` is for a model; a recipe or a task has its own",
+                "quorate.run(model, train_data); the number of workers is simulate=4 or workers=4",
+            )
+    elif not callable(what):
+        raise RecipeError(
+            f"a `{type(what).__name__}` is no recipe, task or model",
+            "quorate.run(model, train_data), or quorate.compare(model, other_model, train_data=train_data)",
+        )
+    elif (is_model or of_model) and "train_data" not in of_model:
+        raise RecipeError("a model needs training data", "give train_data=(x, y), or a Dataset or a DataLoader")
+
+
+def _source_of_model(
+    model: Any, of_model: Mapping[str, Any], given: Mapping[str, Any], log: Callable[[str], None]
+) -> Source:
+    from quorate.runs.recipe.module_task import make_task, read_batch_size
+
+    whole, program = merge_keywords(_OF_A_TASK, given, Path.cwd()), given.get("program")
+    chosen = {*given, *(program if isinstance(program, Mapping) else ())}
+    accepted, batch = list_program_settings(whole["program"], Path.cwd()), read_batch_size(of_model["train_data"])
+    uses_batch_size = batch is not None and "batch" in accepted and not chosen & {"batch", "batch_size"}
+    if uses_batch_size:
+        whole["program"] = {**whole["program"], "batch": batch}
+    task = make_task(model, **of_model, uses_batch_size=uses_batch_size)
+    defaults = ['program="synchronous_sgd"'] * ("program" not in given)
+    defaults += ["steps=300"] * ("steps" in accepted and "steps" in whole["program"] and "steps" not in chosen)
+    defaults += ["batch=32"] * (whole["program"].get("batch") == 32 and not (batch or chosen & {"batch", "batch_size"}))
+    defaults += ['optimizer="adam"', *["lr=0.001"] * ("lr" not in given)] * ("optimizer" not in given)
+    for note in (*task.notes, *([f"defaults: {', '.join(defaults)}"] if defaults else [])):
+        log(note)
+    name = type(model).__name__ if isinstance(model, nn.Module) else getattr(model, "__name__", "")
+    return Source(whole | {"task": {"name": named(task)}}, name if name.isidentifier() else "model", Path.cwd())
 
 
 def named(task: Task | Callable[[], Task]) -> str:
     """Return the name by which a recipe finds a task, or the function that returns it."""
     if inspect.isfunction(task) and (name := _in_module(task)):
         return name
+    if isinstance(task, Task) and (model := detach_model(task.model)) is not task.model:
+        task = replace(task, model=model)
     return _kept("task", (lambda: task) if isinstance(task, Task) else task)
 
 
@@ -119,6 +187,11 @@ def _tables(kind: str, part: Any) -> list[Any]:
         settings = {each.name: getattr(part, each.name) for each in fields(part) if each.init}
         part = type(part)
     assert part is not None
+    if isinstance(part, torch.optim.Optimizer):
+        raise RecipeError(
+            f"`{kind}` is an instance, which belongs to your model, but each worker optimizes a copy of the model",
+            f"{kind}=lambda params: {_spell_optimizer(part)}",
+        )
     if not callable(part):
         raise RecipeError(f"[{kind}] is a `{type(part).__name__}`, which is no {kind}", f'{kind}="NAME"')
     for name in [name for name, value in settings.items() if kind in OF_LISTS and _is_codec(value)]:
@@ -130,6 +203,15 @@ def _tables(kind: str, part: Any) -> list[Any]:
     name = _name_of(kind, part)
     own = {"name": name, **{name: value for name, value in settings.items() if value is not None}}
     return inner if name in registry.UNNAMED else [own, *inner]
+
+
+def _spell_optimizer(optimizer: torch.optim.Optimizer) -> str:
+    """Return the call that builds an optimizer with the settings of this one's first group."""
+    kind, group = type(optimizer), optimizer.param_groups[0]
+    defaults = {name: each.default for name, each in inspect.signature(kind).parameters.items() if name != "params"}
+    changed = [f"{name}={group[name]!r}" for name in defaults if name in group and group[name] != defaults[name]]
+    package = "torch.optim." if kind in vars(torch.optim).values() else ""
+    return f"{package}{kind.__name__}({', '.join(['params', *changed])})"
 
 
 def _is_codec(value: Any) -> bool:
@@ -146,14 +228,39 @@ def _name_of(kind: str, part: Any) -> str:
     return _in_module(part) or _kept(kind, part)
 
 
+def load_task_once(recipe: Recipe, data: Path | None) -> Recipe:
+    """Return a recipe whose task, if a function of this program makes it, has been made.
+
+    Workers then receive the task. If each called the function, random data or splits would differ between them.
+    """
+    if not recipe.tables["task"]["name"].startswith(__name__):
+        return recipe
+    task = load_task(recipe.tables["task"], recipe.tables["program"], recipe.folder, data)
+    name = named(task) if isinstance(task, Task) else _kept("task", lambda: task)
+    return replace(recipe, tables={**recipe.tables, "task": {"name": name}})
+
+
+def pack_objects(recipe: Recipe) -> bytes | None:
+    """Serialize the objects of this program that a recipe names, for its workers; None if it names none.
+
+    Raises:
+        RecipeError: if one of them can't be copied to another process.
+    """
+    names = re.findall(rf"{re.escape(__name__)}:(\w+)", recipe.to_toml())
+    return handover.pack({name: __getattr__(name) for name in names}) if names else None
+
+
 def __getattr__(name: str) -> Any:
     if name in _GIVEN:
         return _GIVEN[name]
     kind, _, number = name.rpartition("_")
     if kind in registry.KINDS and number.isdigit():
-        what = "function" if kind == "task" else "function or class"
+        if name in handover.receive():
+            return handover.receive()[name]
+        where = handover.WRITE_FILE if kind == "task" else f"put the {kind} into a function or class of a module"
         raise RecipeError(
             f"this run's {kind} was an object in the memory of the program that started it",
-            f"put the {kind} into a {what} of a module, and run that: it can be loaded again",
+            'in that program, use run.model or run.export("model.pt2"); elsewhere,'
+            f" model.load_state_dict(quorate.load(FOLDER).parameters). For runs that any program can load, {where}",
         )
     raise AttributeError(f"module `{__name__}` has no attribute `{name}`")

@@ -14,6 +14,9 @@ from quorate.runs.report.theme import themed
 if TYPE_CHECKING:
     from jinja2 import Environment
 
+NOTEBOOK = "runs/report/templates/notebook.html"
+"""The template with the macros for outputs of notebook cells."""
+
 
 class Styled(NamedTuple):
     """A table cell with a CSS class. Any other value in a row is shown as text."""

@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
+from quorate.runs.report.markup import NOTEBOOK, macros
 from quorate.runs.report.run_record import RunRecord, load, names
 from quorate.runs.report.target import Target, waiting
 
@@ -141,6 +142,19 @@ def ranked(records: Sequence[RunRecord], shown: Sequence[Column]) -> list[list[C
     return rows
 
 
+class NotebookTable(Table):
+    """A table of `rich`, which a notebook shows as an HTML table."""
+
+    cells: Sequence[Sequence[Cell]] = ()
+
+    def _repr_html_(self) -> str:
+        heads = [str(column.header) for column in self.columns]
+        return str(macros(NOTEBOOK).table("", heads, self.cells, str(self.caption or "").splitlines()))
+
+    def _repr_mimebundle_(self, include: Any = None, exclude: Any = None, **options: Any) -> dict[str, str]:
+        return {**super()._repr_mimebundle_((), ()), "text/html": self._repr_html_()}
+
+
 def comparison(folders: Sequence[Path], target: Target | None = None) -> Table:
     """Return the comparison of run folders for the terminal.
 
@@ -193,7 +207,8 @@ def describe_selection(records: Sequence[RunRecord]) -> list[str]:
 
 def drawn(heads: Sequence[str], rows: Sequence[Sequence[Cell]], style: str = "bold green") -> Table:
     """Return a table for the terminal; marked entries have a star and this style."""
-    table = Table(box=box.SIMPLE, padding=0, pad_edge=False)
+    table = NotebookTable(box=box.SIMPLE, padding=0, pad_edge=False)
+    table.cells = rows
     for i, title in enumerate(heads):
         table.add_column(title, justify="right" if i else "left", overflow="fold", no_wrap=i > 0)
     for row in rows:

@@ -14,7 +14,7 @@ from markupsafe import Markup
 from quorate.core import units
 from quorate.runs.report.figures import COLOURS, Picture, frame
 from quorate.runs.report.figures import curves as learning_curves
-from quorate.runs.report.markup import Styled, macros
+from quorate.runs.report.markup import NOTEBOOK, Styled, macros
 from quorate.runs.report.page import render_page, written
 from quorate.runs.report.run_record import load
 from quorate.runs.report.table import Cell
@@ -55,8 +55,7 @@ def write(found: Experiment, title: str, to: Path) -> Path:
 def sketch(found: Experiment) -> str:
     """Return headline and results as HTML, for a notebook."""
     heads, rows = cells(found)
-    parts = [macros().paragraph(headline(found)), macros().table(heads, _mark(rows), "plain")]
-    return str(Markup().join([*parts, *map(macros().paragraph, [*notes(found), *describe_reuse(found)])]))
+    return str(macros(NOTEBOOK).table(headline(found), heads, rows, [*notes(found), *describe_reuse(found)]))
 
 
 _READING = (

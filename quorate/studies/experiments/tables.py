@@ -88,7 +88,7 @@ def table(found: Experiment) -> Table:
 
 def text(found: Experiment) -> str:
     """Return headline and table as plain text."""
-    console = TextConsole(file=io.StringIO(), width=120)
+    console = TextConsole(file=io.StringIO(), width=120, force_jupyter=False)
     console.print(*summarize(found), table(found), sep="\n", markup=False)
     return console.file.getvalue()  # type: ignore[attr-defined, no-any-return]
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from typing import Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 import torch
@@ -73,6 +73,12 @@ class Data:
     """Whether other machines may have some columns of the samples."""
     read_ahead: ClassVar[int] = 0
     """Number of batches that are worth reading before they are needed."""
+
+    if TYPE_CHECKING:  # the arguments are converted to tensors
+
+        def __init__(
+            self, x: Sized, y: Sized, key: Sized | None = None, sampling_weights: Tensor | None = None
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         if hasattr(self.x, "columns"):

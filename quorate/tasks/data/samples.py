@@ -308,12 +308,13 @@ def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
     )
 
 
-def data_of(given: Any, what: str, notes: list[str] | None = None) -> Data:
+def data_of(given: Any, what: str, notes: list[str] | None = None, *, uses_batch_size: bool = False) -> Data:
     """Return the training or test data of a task from what its owner has.
 
     Args:
         what: "train" or "test", for errors.
         notes: receives what is read otherwise than a plain training loop would read it.
+        uses_batch_size: Whether the run takes its batch size from the DataLoader.
 
     Raises:
         DataError: if it can't be used.
@@ -326,13 +327,13 @@ def data_of(given: Any, what: str, notes: list[str] | None = None) -> Data:
         notes += [] if split == what else [f"`{what}` is the split `{split}`"]
         given = given[split]
     found = _converted(rows_of(given), what)
-    notes += _describe_reading(given, found, what)
+    notes += _describe_reading(given, found, what, uses_batch_size)
     indices = _sampler_indices(given) if isinstance(given, DataLoader) else None
     object.__setattr__(found, "has_copies", indices is not None and _repeats(indices, len(given.dataset)))
     return found
 
 
-def _describe_reading(given: Any, found: Data, what: str) -> list[str]:
+def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool) -> list[str]:
     """Return notes on what is read otherwise than a plain training loop would read it."""
     notes, loader = list[str](), given if isinstance(given, DataLoader) else None
     if isinstance(given if loader is None else loader.dataset, IterableDataset):
@@ -344,7 +345,13 @@ def _describe_reading(given: Any, found: Data, what: str) -> list[str]:
         unused = [f"batch_size={loader.batch_size}"] if (loader.batch_size or 1) > 1 else []
         unused += ["shuffle=False"] if isinstance(loader.sampler, SequentialSampler) and unused else []
         unused += ["drop_last=True"] if loader.drop_last else []
-        if unused:
+        if uses_batch_size:
+            ignored = f"; not used: {', '.join(unused[1:])}" if unused[1:] else ""
+            notes.append(
+                f"each worker takes batches of {loader.batch_size}, the DataLoader's batch size, in a new random order"
+                f" in each epoch{ignored}"
+            )
+        elif unused:
             notes.append(
                 f"not used of the DataLoader of `train`: {', '.join(unused)}. `batch` in [program] is the size of a"
                 " worker's batches, and samples come in a new random order in each epoch"

@@ -1,0 +1,64 @@
+"""A module as the model of a task: each call returns a copy, so that no training changes the user's module."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from torch import Tensor, nn
+
+from quorate.core.errors import RecipeError
+from quorate.core.registry import short
+
+
+def copy_module(module: nn.Module) -> nn.Module:
+    """Copy a module, also one that holds results of a forward pass, as with `torch.nn.utils.weight_norm`."""
+    held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, Tensor)]
+    return copy.deepcopy(module, {id(each): each.detach() for each in held if not each.is_leaf})
+
+
+@dataclass(frozen=True)
+class ModuleCopies:
+    """Returns copies of a module on the CPU, with the weights that it has at the time of the call."""
+
+    module: nn.Module
+
+    def __call__(self) -> nn.Module:
+        """Return a new copy.
+
+        Raises:
+            RecipeError: if the module can't be copied.
+        """
+        try:
+            return copy_module(self.module).cpu()
+        except Exception as error:
+            name = type(self.module).__name__
+            raise RecipeError(
+                f"a run trains a copy of the model, but `{name}` can't be copied: {short(error)}",
+                f"give a function that builds the model in its place: lambda: {name}(...)",
+            ) from error
+
+
+def detach_model(build: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
+    """Return a task's model for one run, so that the run and the user's own modules don't change each other.
+
+    A module is copied now. A function that refers to a module, such as `lambda: model`, will return copies.
+    """
+    if isinstance(build, ModuleCopies):
+        return ModuleCopies(build())
+    if inspect.isfunction(build):
+        with suppress(ValueError):  # a variable that has no value yet
+            known = inspect.getclosurevars(build)
+            values = [*known.nonlocals.values(), *known.globals.values(), *(build.__defaults__ or ())]
+            if any(isinstance(each, nn.Module) for each in values):
+                return partial(_build_copy, build)
+    return build
+
+
+def _build_copy(build: Callable[[], nn.Module]) -> nn.Module:
+    built = build()
+    return copy_module(built) if isinstance(built, nn.Module) else built
