@@ -11,6 +11,7 @@ from pathlib import Path
 NAVIGATION = {
     "How do I start?": [
         "quickstart",
+        "notebooks",
         "tables",
         "language-models",
         "architectures",

@@ -43,6 +43,7 @@ def broken(called: Any, released: str) -> Iterator[str]:
     today = {each.name: each for each in inventory.parameters(called)}
     in_order = [name for name, each in today.items() if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     takes_any = any(each.kind is each.VAR_KEYWORD for each in today.values())
+    takes_more = any(each.kind is each.VAR_POSITIONAL for each in today.values())
     renamed, by_position = 0, True
     for position, word in enumerate(released.split(",")):
         name = word.strip("*=")
@@ -52,6 +53,8 @@ def broken(called: Any, released: str) -> Iterator[str]:
                 yield f"has no argument `{name}` any more"
             renamed += 1
         elif by_position and name and in_order[position : position + 1] != [name]:
+            if takes_more and position >= len(in_order):  # `*args` receives it
+                continue
             yield f"no longer takes `{name}` as argument {position + 1}"
     starred = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
     required = {name for name, each in today.items() if each.default is each.empty and each.kind not in starred}

@@ -39,7 +39,7 @@ def test_the_example_notebook_equals_a_plain_loop_and_shows_its_results(tmp_path
     assert "<svg" in simulated
     assert [each.count("<progress") for each in (simulated, real, compared, swept)] == [1, 1, 2, 1]
     assert 'value="25" max="25"' in real
-    assert "<table" in compared
+    assert ">local_sgd</td>" in compared
     assert "<table" in swept
     losses, expected = ast.literal_eval(outputs[-1][0].data["text/plain"])
     assert list(losses) == [10, 20, 25]

@@ -5,6 +5,7 @@ Runs are of one method if they differ in nothing but their seeds.
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -51,10 +52,15 @@ def name_runs(records: Sequence[RunIdentity]) -> list[str]:
     return _number_repetitions(records, found)
 
 
+def mask_objects(recipe: str) -> str:
+    """Return a recipe's text without the numbers of objects from a program's memory, which differ in every run."""
+    return re.sub(r"quorate\.runs\.recipe\.given:(\w+)_\d+", r"own \1", recipe)
+
+
 def _read_settings(record: RunIdentity) -> _Settings:
     """Return a run's settings without its seeds."""
     try:
-        found = dict(_flatten(tomllib.loads(record.recipe)))
+        found = dict(_flatten(tomllib.loads(mask_objects(record.recipe))))
     except (tomllib.TOMLDecodeError, RecursionError):  # a run folder is not trusted
         found = {"recipe": f"that of {record.name}"}
     found |= {key: str(record.facts[key]) for key in _FACTS if key in record.facts}

@@ -19,6 +19,7 @@ from rich.text import Text
 
 from quorate.core import units
 from quorate.runs.report.markup import NOTEBOOK, macros
+from quorate.runs.report.methods import mask_objects
 from quorate.runs.report.run_record import RunRecord, load, names
 from quorate.runs.report.target import Target, waiting
 
@@ -122,7 +123,7 @@ _SEED = re.compile(r"^seed = \d+$", re.MULTILINE)
 
 def repeated(records: Sequence[RunRecord]) -> bool:
     """Return whether some runs are of the same recipe, with other seeds."""
-    recipes = [(_SEED.sub("", record.recipe, count=1), record.facts.get("workers")) for record in records]
+    recipes = [(_SEED.sub("", mask_objects(record.recipe), count=1), record.facts.get("workers")) for record in records]
     seeds = {record.facts.get("seed") for record in records}
     return len(set(recipes)) < len(recipes) and len(seeds) > 1
 
