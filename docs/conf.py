@@ -20,6 +20,7 @@ NAVIGATION = {
         "comparing",
         "recipes",
         "machines",
+        "tools",
         "troubleshooting",
         "limits",
     ],

@@ -81,8 +81,12 @@ def test_bash_completes_and_no_command_needs_torch_for_it(tmp_path):
         "from quorate.cli.commands import application, main\napplication()\nmain()\n"
     )
     program.chmod(0o755)
-    script = """eval "$(quorate --show-completion bash)"
+    script = """quorate --install-completion >&2 && . ~/.bashrc
     COMP_WORDS=(quorate run first_r) COMP_CWORD=2; _quorate_completion quorate; echo "${COMPREPLY[@]}" """
-    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    environment = os.environ | {
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+        "PYTHONPATH": str(ROOT),
+        "HOME": str(tmp_path),
+    }
     done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, check=False)
     assert done.stdout == "first_run\n", done.stderr

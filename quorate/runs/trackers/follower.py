@@ -140,7 +140,8 @@ class Follower:
         if not (self._folder / "run.json").exists():  # other machines still keep the run
             return False
         facts = json.loads((self._folder / "run.json").read_bytes())
-        if facts.get("rank") or facts["status"] == self._sent.status == "finished":
+        is_client = "rank" in facts and facts["engine"] != "processes"
+        if is_client or facts.get("rank") or facts["status"] == self._sent.status == "finished":
             return False
         settings = parsed_toml((self._folder / "recipe.toml").read_text(encoding="utf-8"))
         parameters = flatten_settings(settings | {key: facts[key] for key in ("recipe", "engine", "workers")})

@@ -11,6 +11,7 @@ from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers._names import Names
 
 _EXIT_CODES = {"finished": 0, "failed": 1, "killed": 255}  # W&B itself reports 255 after Ctrl-C
+_UPLOAD_SECONDS = 25.0  # without a limit, W&B keeps the process from ending while its server is down
 _DESTINATION = ("WANDB_BASE_URL", "WANDB_ENTITY", "WANDB_PROJECT", "WANDB_MODE", "WANDB_DIR")
 _ONLY_METRICS = {
     "console": "off",
@@ -64,7 +65,7 @@ class Wandb(Tracker):
             allow_val_change=True,
             reinit="create_new",
             mode="offline" if self._active is not None and self._active.offline else None,
-            settings=wandb.Settings(quiet=True, **_ONLY_METRICS),
+            settings=wandb.Settings(quiet=True, finish_timeout=_UPLOAD_SECONDS, **_ONLY_METRICS),
         )
         return str(self._run.id)
 

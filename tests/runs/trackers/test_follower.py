@@ -52,9 +52,10 @@ def test_values_of_rank_0_alone_do_not_pass_for_those_of_all_ranks(tmp_path):
     assert tracker.values == [("rank_0/train_loss", 1, 1), ("train_loss", 1, 5), ("ranks", 1, 2)]
 
 
-def test_the_folder_of_another_rank_or_of_a_client_is_never_sent(tmp_path):
+@pytest.mark.parametrize(("engine", "rank"), [("processes", 1), ("federation", 0)])
+def test_the_folder_of_another_rank_or_of_a_client_is_never_sent(tmp_path, engine, rank):
     tracker = Memory()
-    write(tmp_path, {"step": 1, "a": 1}, rank=1)
+    write(tmp_path, {"step": 1, "a": 1}, engine=engine, rank=rank)
     with use_trackers(tracker):
         send_run(tmp_path)
     assert tracker.runs == tracker.values == tracker.statuses == []
