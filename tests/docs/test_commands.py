@@ -84,7 +84,8 @@ INSTEAD: dict[str, str | Callable[[re.Match[str], Session], None]] = {
     r"quorate .*--track mlflow": "tests/runs/trackers/test_mlflow.py"
     "::test_the_store_holds_the_metrics_and_settings_of_the_run_folder",
     r"quorate .*--track wandb": "tests/runs/trackers/test_wandb.py::test_a_killed_run_is_continued_under_its_id",
-    r"quorate --install-completion": "tests/cli/test_completion.py::test_bash_completes_and_no_command_needs_torch_for_it",
+    r"quorate --install-completion": "tests/cli/test_completion.py"
+    "::test_bash_completes_and_no_command_needs_torch_for_it",
     r"quorate run .*--hosts": "tests/engines/hosts/test_cluster.py"
     "::test_a_run_on_several_machines_has_the_result_of_a_simulated_one",
     r"flwr run |flower-superlink |flower-supernode ": "tests/engines/flower/test_server.py"
