@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from quorate.api import simulate as simulate
     from quorate.api import sweep as sweep
     from quorate.engines.own_loop.ddp_hook import ddp_hook as ddp_hook
-    from quorate.engines.own_loop.distributed import distributed as distributed
-    from quorate.engines.own_loop.distributed import split_batches as split_batches
     from quorate.engines.own_loop.overlap import Overlap as Overlap
     from quorate.engines.own_loop.overlap_tuning import Tuning as Tuning
+    from quorate.engines.own_loop.split_batches import split_batches as split_batches
     from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
+    from quorate.runs.own_loop.distributed import distributed as distributed
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start
     from quorate.runs.trackers import Tracker as Tracker
@@ -49,13 +49,13 @@ _PUBLIC = {
     "Tuning": "engines.own_loop.overlap_tuning",
     "compare": "api",
     "ddp_hook": "engines.own_loop.ddp_hook",
-    "distributed": "engines.own_loop.distributed",
+    "distributed": "runs.own_loop.distributed",
     "group": "engines.processes.process_group",
     "load": "api",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",
-    "split_batches": "engines.own_loop.distributed",
+    "split_batches": "engines.own_loop.split_batches",
     "sweep": "api",
 }
 """What users need, and where it is; it is imported when it is first used, as torch takes seconds."""

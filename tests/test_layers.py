@@ -53,7 +53,7 @@ MAY_SEED = (
     "core/global_generators.py",
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
-    "engines/own_loop/distributed.py",
+    "engines/own_loop/random_streams.py",
 )
 
 

@@ -9,6 +9,7 @@ them, interleaved in one order on all ranks, so that codecs with several rounds 
 import atexit
 import contextlib
 import itertools
+import os
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -57,7 +58,10 @@ def ddp_hook(
     """
     if isinstance(exchange, str):
         exchange = codec_of(exchange)
-    size = node.size if node is not None else dist.get_world_size()
+    if node is not None:
+        size = node.size
+    else:  # the hook may be made before the process group, as frameworks do
+        size = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
     if not isinstance(exchange, Exchange):
         peers = node is None or node.supports_point_to_point
         by_direct = isinstance(exchange, CollectiveCodec) and size <= _FEW and peers
@@ -67,7 +71,11 @@ def ddp_hook(
 
 def codec_of(name: str) -> Codec:
     """Return a codec by its name in recipes; one with a considerable error is put into `error_feedback`."""
-    codec: Codec = registry.build("codec", {"name": name})
+    return with_error_feedback(registry.build("codec", {"name": name}))
+
+
+def with_error_feedback(codec: Codec) -> Codec:
+    """Return a codec inside `error_feedback` if its error is considerable, and otherwise the codec itself."""
     lossy = not codec.unbiased and not isinstance(codec, CollectiveCodec) and codec.bound(1 << 20) > _NEGLIGIBLE
     return ErrorFeedback(codec) if lossy else codec
 

@@ -10,15 +10,18 @@ from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.forked import as_torchrun
 
 
-def test_an_optimizer_must_hold_all_trainable_parameters():
-    # The results of loops are tested on two processes, in overlap_program.py.
+def test_optimizers_that_can_not_train_the_model_are_refused():
+    # The results of loops are tested on two processes, in overlap_program.py and guest_program.py.
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
-    optimizer = torch.optim.SGD(model[0].parameters(), 0.1)
-    with pytest.raises(QuorateError) as caught:
-        DistributedLoop(model, optimizer, synchronous_sgd, node=None)
-    assert str(caught.value) == (
-        "the optimizer does not have the parameter `1.weight`\nhint: create it with all `model.parameters()`"
-    )
+    first, whole, other = (torch.optim.SGD(each.parameters(), 0.1) for each in (model[0], model, nn.Linear(1, 1)))
+    for optimizer, message in (
+        ([first, whole], "several optimizers have the parameter `0.weight`"),
+        (other, "no parameter of the model"),
+        ([], "there is no optimizer"),
+        (model, "`Sequential` is no `torch.optim.Optimizer`"),
+    ):
+        with pytest.raises(QuorateError, match=message):
+            DistributedLoop(model, optimizer, synchronous_sgd, node=None)
 
 
 def test_the_old_name_of_the_class_is_valid_without_a_warning():

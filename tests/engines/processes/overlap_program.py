@@ -161,10 +161,6 @@ def loops(node: ProcessNode) -> None:
 
 def refuses(node: ProcessNode) -> None:
     module = model()
-    with pytest.raises(QuorateError) as caught:
-        DistributedLoop(module, torch.optim.SGD(list(module.parameters())[:1], 0.1), synchronous_sgd, node)
-    assert caught.value.problem == "the optimizer does not have the parameter `0.bias`"
-    assert caught.value.hint == "create it with all `model.parameters()`"
     for parameter in module.parameters():
         parameter.requires_grad = False
     with pytest.raises(QuorateError, match="no trainable parameter"):

@@ -6,7 +6,7 @@ import runpy
 import pytest
 import torch
 
-from quorate.engines.own_loop.distributed import split_batches
+from quorate.engines.own_loop.split_batches import split_batches
 from tests.forked import as_torchrun
 
 SCRIPT = """
@@ -139,3 +139,8 @@ def test_batches_are_split_by_speed_and_each_sample_is_used_once_in_a_pass(tmp_p
 def test_without_other_processes_a_loader_stays_as_it_is():
     loader = torch.utils.data.DataLoader([1, 2, 3])
     assert split_batches(loader) is loader
+
+
+@pytest.mark.processes
+def test_a_loop_is_a_good_guest_in_a_script_with_its_own_process_group(tmp_path):
+    assert as_torchrun("tests.runs.own_loop.guest_program", 2, tmp_path).count("passed") == 2

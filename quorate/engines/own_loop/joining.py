@@ -1,0 +1,83 @@
+"""Connects the processes of a script: over the process group that it has, or over a new one."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import torch
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
+
+from quorate.core.errors import QuorateError
+from quorate.core.torchrun import VARIABLES, under_torchrun
+from quorate.engines.own_loop.random_streams import separate_streams
+from quorate.engines.own_loop.split_batches import ACTIVE
+from quorate.engines.processes import one_machine
+from quorate.engines.processes.node import ProcessNode
+from quorate.engines.processes.process_group import group
+
+_VISITS = itertools.count()  # each context has its own part of the store
+_TASK_COUNTS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun", "PMI_SIZE": "mpiexec"}
+
+
+def is_distributed() -> bool:
+    """Return whether this process is one of a group.
+
+    Raises:
+        QuorateError: If a launcher has started several processes without telling them how to find each other.
+    """
+    if dist.is_initialized() or under_torchrun():
+        return True
+    for variable, launcher in (_TASK_COUNTS | {"WORLD_SIZE": "a launcher"}).items():
+        count = os.environ.get(variable, "1")
+        if count.isdigit() and int(count) > 1:
+            missing = ", ".join(name for name in VARIABLES if name not in os.environ)
+            raise QuorateError(
+                f"{launcher} has started {count} processes ({variable}), but each would train alone: {missing} not set",
+                "start the script by torchrun, or call `torch.distributed.init_process_group` before the loop",
+            )
+    return False
+
+
+@contextmanager
+def join_processes(device: torch.device, new_device: str, timeout: float) -> Iterator[ProcessNode]:
+    """Yield this process's node. A process group that exists is used and stays; otherwise one is made for the context.
+
+    Args:
+        device: The device of the model.
+        new_device: The device of a new process group: "cpu", "cuda" or "auto".
+        timeout: The seconds after which a call fails that some process has not joined.
+    """
+    if ACTIVE.get():
+        yield ACTIVE.get()[-1][0]
+    elif dist.is_initialized():
+        with _use_existing_group(device, timeout) as node:
+            yield node
+    else:
+        with group(new_device, timeout) as node, separate_streams(node):
+            yield node
+
+
+@contextmanager
+def _use_existing_group(device: torch.device, timeout: float) -> Iterator[ProcessNode]:
+    store = PrefixStore(f"quorate-loop-{next(_VISITS)}", _get_default_store())
+    needs_memory = one_machine.in_use() is None
+    if needs_memory:
+        one_machine.begin(dist.get_rank(), dist.get_world_size(), store, timeout)
+    node = ProcessNode(store=store, device=device, timeout=timeout)
+    assert node.heartbeats is not None
+    try:
+        yield node
+    except Exception as error:
+        with suppress(RuntimeError):
+            node.heartbeats.post(failed=f"{type(error).__name__}: {error}")
+        raise
+    finally:
+        with suppress(RuntimeError):  # the store ends with rank 0
+            node.close()
+        node.heartbeats.close()
+        if needs_memory:
+            one_machine.end()

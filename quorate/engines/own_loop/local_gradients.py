@@ -1,0 +1,75 @@
+"""Marks gradients as a worker's own, so that they are exchanged when the training loop first reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+_NOT_READING = frozenset(
+    [
+        *(Tensor.zero_, Tensor.detach_, Tensor.requires_grad_, Tensor.size, Tensor.dim, Tensor.numel, Tensor.stride),
+        *(Tensor.is_floating_point, Tensor.is_complex, Tensor.element_size, torch._foreach_zero_),
+    ]
+)
+"""Functions that do not need the values of a gradient, such as those that `optimizer.zero_grad()` calls."""
+
+
+def _intercept(
+    cls: type,
+    func: Callable[..., Any],
+    types: Sequence[type],
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+) -> Any:
+    """Exchange the marked gradients among a function's arguments if it reads them, and call it."""
+    owners: list[LocalGradients] = [each.owner for each in types if hasattr(each, "owner")]
+    is_attribute = getattr(func, "__name__", "") == "__get__"
+    if func not in _NOT_READING and not is_attribute:
+        for owner in owners:
+            owner.on_read(func is torch._amp_foreach_non_finite_check_and_unscale_)
+    with torch._C.DisableTorchFunctionSubclass():
+        result = func(*args, **(kwargs or {}))
+    if is_attribute and isinstance(result, Tensor) and func != Tensor._base.__get__:  # type: ignore[union-attr]
+        owners[0].mark(result, alias=True)  # `gradient.data` shares the gradient's memory
+    return result
+
+
+class LocalGradients:
+    """The marks on the gradients of one optimizer.
+
+    A mark replaces the class of a tensor, so the tensor remains the same object with the same memory.
+
+    Args:
+        on_read: Called before a function reads a marked tensor, with whether the function is a `GradScaler`'s.
+    """
+
+    def __init__(self, on_read: Callable[[bool], None]) -> None:
+        self.on_read = on_read
+        self._classes: dict[type, type] = {}
+        self._aliases: list[Tensor] = []
+
+    def mark(self, gradient: Tensor | None, alias: bool = False) -> None:
+        """Mark a gradient, or a tensor that shares its memory."""
+        if gradient is None or hasattr(type(gradient), "owner"):
+            return
+        plain = type(gradient)
+        if plain not in self._classes:
+            members = {"__slots__": (), "__torch_function__": classmethod(_intercept), "owner": self}
+            self._classes[plain] = type("LocalGradient", (plain,), members)
+        gradient.__class__ = self._classes[plain]
+        if alias:
+            self._aliases.append(gradient)
+
+    def unmark(self, gradients: Sequence[Tensor | None]) -> None:
+        """Remove the marks of gradients, and of all their aliases."""
+        for each in (*gradients, *self._aliases):
+            if each is not None and hasattr(type(each), "owner"):
+                each.__class__ = type(each).__bases__[0]
+        self._aliases.clear()
+
+    def close(self) -> None:
+        """Make tensors that still have a mark behave like any other."""
+        self.on_read = lambda _: None

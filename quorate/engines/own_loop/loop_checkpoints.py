@@ -1,0 +1,203 @@
+"""Saves and restores the state of a loop: on request, and as a part of the optimizer's `state_dict`.
+
+Every training script and framework saves its optimizer. So the state travels in the optimizer's first parameter group,
+where PyTorch keeps unknown keys when it loads them, and the next loop finds it there. It is used only with the
+parameters that it was taken with: an outer optimizer would otherwise take their difference for progress.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.engines.own_loop import loop_state
+from quorate.engines.own_loop.loop_state import RESUMABLE, SavedState, State, warn
+from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
+from quorate.engines.own_loop.program_adapter import ProgramState
+from quorate.engines.own_loop.replicated_model import ReplicatedModel
+from quorate.engines.own_loop.sharding import reshard
+from quorate.exchange.codecs.identity import Identity
+
+KEY = "quorate"
+"""The key of the state in the optimizer's first parameter group."""
+_OTHER_MODEL = "the model's parameters are not those that it was saved with"
+
+
+class LoopCheckpoints:
+    """The checkpoints of the programs of a model's optimizers."""
+
+    def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel) -> None:
+        self._loops, self._model, self._everyone = loops, model, model.everyone
+        self._gathered: dict[OptimizerLoop, State] = {}
+        self._pending: dict[OptimizerLoop, SavedState] = {}  # loaded before the model's parameters
+        self._hooks, self._model_hook = ExitStack(), ExitStack()
+        self._was_saved = self._was_asked = self._has_ended = False
+
+    @staticmethod
+    def has_memory(loop: OptimizerLoop) -> bool:
+        """Return whether a program remembers more than the parameters: outer momentum, or the residuals of a codec."""
+        return loop.name == "diloco" or not isinstance(loop.given_exchange.codec, Identity)
+
+    def start(self) -> None:
+        """Start the programs, from the states that the optimizers bring; all processes must call this."""
+        found = {loop: self._take_from_optimizer(loop) for loop in self._loops}
+        for loop, saved in found.items():
+            if saved is not None and not self._matches_model(saved):
+                found[loop] = self._report_unused(_OTHER_MODEL)
+        self._model.broadcast()
+        for loop, saved in found.items():
+            if saved is None:
+                loop.start(ProgramState())
+            else:
+                self._restore(loop, saved)
+            optimizer = loop.optimizer
+            self._hooks.enter_context(optimizer.register_state_dict_post_hook(partial(self._add_to_state_dict, loop)))
+            self._hooks.enter_context(optimizer.register_load_state_dict_post_hook(partial(self._after_loading, loop)))
+
+    def finish(self) -> None:
+        """Leave the states with the optimizers, after the workers have averaged their models."""
+        self._has_ended = True
+        for loop in self._loops:
+            if self._is_worth_keeping(loop):
+                loop.optimizer.param_groups[0][KEY] = self._capture(loop, with_optimizer=False)
+        if self._was_saved and not self._was_asked:
+            warn(
+                self._everyone,
+                "with a sharded model, `optimizer.state_dict()` lacks the state of the loop, so a resumed training"
+                " loses it; save `loop.state_dict()` of each process, too",
+            )
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        self._hooks.close()
+        self._model_hook.close()
+
+    @contextmanager
+    def gather(self) -> Iterator[None]:
+        """Let the states hold those of all processes within this context; all must enter it."""
+        before = self._gathered
+        if not self._model.is_sharded and not before:
+            self._gathered = {
+                loop: loop_state.gather(self._capture(loop, loop.name != "synchronous_sgd"), self._everyone)
+                for loop in self._loops
+                if self._is_worth_keeping(loop)
+            }
+        try:
+            yield
+        finally:
+            self._gathered = before
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of each optimizer, by its number."""
+        self._require_resumable()
+        self._was_asked = True
+        return {
+            str(number): self._gathered.get(loop) or self._capture(loop, with_optimizer=True)
+            for number, loop in enumerate(self._loops)
+        }
+
+    def load_state_dict(self, states: Mapping[str, Any]) -> None:
+        """Restart the programs from the result of `state_dict`; all processes must call this."""
+        self._require_resumable()
+        if not isinstance(states, Mapping) or list(states) != [str(number) for number in range(len(self._loops))]:
+            raise QuorateError(
+                f"this is no state of a loop with {len(self._loops)} optimizer{'s' * (len(self._loops) > 1)}",
+                "pass what `loop.state_dict()` has returned",
+            )
+        reshard(self._model.module)
+        found = [SavedState(state, loop) for state, loop in zip(states.values(), self._loops, strict=True)]
+        for saved in found:
+            if mismatch := saved.find_mismatch():
+                raise QuorateError(
+                    f"the state does not belong to this loop: {mismatch}", "use the settings that it was saved with"
+                )
+        self._pending.clear()
+        for loop, saved in zip(self._loops, found, strict=True):
+            self._restore(loop, saved)
+
+    def drop_pending(self) -> None:
+        """Forget a state that was loaded with an optimizer, if the parameters that belong to it never were."""
+        if self._pending:
+            self._report_unused(_OTHER_MODEL)
+            for loop in self._pending:
+                self._model.replicas.broadcast([self._model.get_own_value(each) for each in loop.trained.values()])
+                loop.start(ProgramState(), tuple(loop.trained))
+            self._pending.clear()
+        self._model_hook.close()
+
+    def _require_resumable(self) -> None:
+        if (name := self._loops[0].name) not in RESUMABLE:
+            raise QuorateError(
+                f"the state of `{name or 'this program'}` can't be saved in a loop",
+                f"save model and optimizer within `with loop.averaged():`, or use one of {', '.join(RESUMABLE)}",
+            )
+
+    def _is_worth_keeping(self, loop: OptimizerLoop) -> bool:
+        return loop.name in RESUMABLE and (loop.name != "synchronous_sgd" or self.has_memory(loop))
+
+    def _find_tensors(self, loop: OptimizerLoop, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return parameters and the buffers that are saved with them; the first loop has all unassigned ones."""
+        buffers = self._model.find_buffers() if loop is self._loops[0] else {}
+        taken = {name for each in self._loops for name in each.statistics}
+        return {
+            **parameters,
+            **loop.find_statistics(),
+            **{name: each for name, each in buffers.items() if name not in taken},
+        }
+
+    def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
+        reshard(self._model.module)
+        are_equal = self._has_ended or (loop.name == "synchronous_sgd" and not self._model.is_sharded)
+        tensors = {} if are_equal else self._find_tensors(loop, loop.trained)
+        own = {name: self._model.get_own_value(each) for name, each in tensors.items()}
+        return loop_state.capture(loop, self._everyone.node.rank, self._everyone.node.size, own, with_optimizer)
+
+    def _restore(self, loop: OptimizerLoop, saved: SavedState) -> None:
+        saved.restore(self._everyone, self._model.replicas, self._find_tensors(loop, loop.find_parameters()))
+
+    def _add_to_state_dict(self, loop: OptimizerLoop, _: Any, state_dict: dict[str, Any]) -> None:
+        if not self._is_worth_keeping(loop):
+            return
+        if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all
+            self._was_saved = True
+        else:
+            state_dict["param_groups"][0][KEY] = self._gathered.get(loop) or self._capture(loop, with_optimizer=False)
+
+    def _after_loading(self, loop: OptimizerLoop, _: Any) -> None:
+        if KEY in loop.optimizer.param_groups[0] and (saved := self._take_from_optimizer(loop)) is not None:
+            self._pending[loop] = saved
+            self._restore_pending()
+            if self._pending:
+                self._model_hook.close()
+                hook = self._model.module.register_load_state_dict_post_hook(lambda *_: self._restore_pending())
+                self._model_hook.enter_context(hook)
+
+    def _restore_pending(self) -> None:
+        for loop, saved in list(self._pending.items()):
+            if self._matches_model(saved):
+                self._restore(loop, self._pending.pop(loop))
+
+    def _take_from_optimizer(self, loop: OptimizerLoop) -> SavedState | None:
+        """Remove the state from an optimizer, and return it if all processes have one that fits the loop."""
+        state = loop.optimizer.param_groups[0].pop(KEY, None)
+        saved = None if state is None else SavedState(state, loop)
+        mismatch = "" if saved is None else saved.find_mismatch()
+        present, fitting = zip(*self._everyone.gather_numbers([saved is not None, not mismatch]), strict=True)
+        if any(present) and not (all(present) and all(fitting)):
+            return self._report_unused(mismatch or "not all processes have loaded it")
+        return saved
+
+    def _matches_model(self, saved: SavedState) -> bool:
+        """Return whether any process has its state's parameters; all may have loaded the model of rank 0."""
+        return any(found for (found,) in self._everyone.gather_numbers([saved.matches_model()]))
+
+    def _report_unused(self, cause: str) -> None:
+        warn(
+            self._everyone,
+            f"the state of an earlier loop in the optimizer is not used, and the program starts anew: {cause}",
+        )

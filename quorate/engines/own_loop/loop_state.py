@@ -1,0 +1,286 @@
+"""The state of a loop's program, which a checkpoint needs besides the model and the optimizer.
+
+The state of one optimizer is `{"header": JSON text, "tensors": {name: tensor}}`, so `torch.load` reads it with
+`weights_only=True`. The header of format 1 has:
+
+- `format`; `program`, the names and whole-number settings of program and codec; `parameters`, the names of those that
+  are exchanged; `size`, the number of processes; `step`, the program's; `steps`, the number of gradients.
+- `checksum` of the parameters that the model showed when the state was taken.
+- `is_exchanging`, whether an overlapping exchange was in transit, which is not stored.
+- `ranks`: for each process whose own state is there, `tensors`, their names, and `optimizer`, its state with
+  `{"tensor": name}` in place of tensors, or null.
+
+The names of tensors are `shared.NAME` for what is equal on all workers, and for rank R `R.own.NAME`, `R.model.NAME` and
+`R.optimizer.NUMBER`. The program's copy of the model's parameters is left out.
+"""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.trees import leaves, nest
+from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
+from quorate.engines.own_loop.program_adapter import ProgramState
+from quorate.engines.own_loop.replicas import Replicas, compute_checksum
+from quorate.engines.own_loop.sharding import get_local, is_sharded
+
+State = dict[str, Any]
+
+FORMAT = 1
+RESUMABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
+"""The programs whose state is complete after each step of a loop."""
+_FREE = ("tau", "batch", "steps")
+"""Settings that may change when a loop is resumed."""
+
+
+def describe_program(loop: OptimizerLoop) -> dict[str, str | int]:
+    """Return the names and whole-number settings of the program and the codec, on which their state depends."""
+    return _describe("program", loop.program) | _describe("codec", loop.given_exchange.codec)
+
+
+def _describe(path: str, part: Any) -> dict[str, str | int]:
+    if isinstance(part, int | str):
+        return {path: part}
+    if isinstance(part, tuple):
+        return {
+            key: value for number, each in enumerate(part) for key, value in _describe(f"{path}.{number}", each).items()
+        }
+    if isinstance(part, partial):
+        found, settings = _describe(path, part.func), part.keywords
+    elif is_dataclass(part) or callable(part):
+        found = {path: str(getattr(part, "__module__", "")).rpartition(".")[2]}
+        settings = {each.name: getattr(part, each.name) for each in fields(part)} if is_dataclass(part) else {}
+    else:
+        return {}
+    for name, value in settings.items():
+        if name not in _FREE:
+            found |= _describe(f"{path}.{name}", value)
+    return found
+
+
+def capture(
+    loop: OptimizerLoop,
+    rank: int,
+    size: int,
+    model: Mapping[str, Tensor],
+    with_optimizer: bool,
+) -> State:
+    """Return a copy of this process's state, without any communication.
+
+    Args:
+        rank: This process's rank among all processes.
+        size: The number of all processes.
+        model: This process's own values of the model's tensors that may differ from those of others.
+        with_optimizer: Whether to include the state of the optimizer.
+    """
+    state = loop.node.state
+    tensors = {
+        name: each
+        for name, each in (*leaves(state.shared, "shared."), *leaves(state.own, f"{rank}.own."))
+        if each is not loop.flat
+    }
+    tensors |= {f"{rank}.model.{name}": each for name, each in model.items()}
+    optimizer = None
+    if with_optimizer:
+        held = loop.optimizer.state
+        own = {name: held[each] for name, each in loop.find_parameters().items() if held.get(each)}
+        optimizer = _encode(own, tensors, f"{rank}.optimizer.")
+    header = {
+        "format": FORMAT,
+        "program": describe_program(loop),
+        "parameters": list(loop.trained),
+        "size": size,
+        "step": state.step,
+        "steps": loop.steps,
+        "checksum": compute_checksum(get_local(each) for each in loop.trained.values()),
+        "is_exchanging": loop.node.is_exchanging,
+        "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer}},
+    }
+    copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in tensors.items()}
+    return {"header": json.dumps(header), "tensors": copies}
+
+
+def gather(state: State, everyone: Replicas) -> State:
+    """Return the state of all processes, from the state of each; all must call this."""
+    header, tensors = json.loads(state["header"]), dict(state["tensors"])
+    own = {name: each for name, each in tensors.items() if not name.startswith("shared.")}
+    for text in everyone.gather_bytes(json.dumps(header["ranks"]).encode()):
+        header["ranks"] |= json.loads(text)
+    for data in everyone.gather_bytes(safetensors.torch.save(own)):
+        tensors |= safetensors.torch.load(data)
+    return {"header": json.dumps(header), "tensors": tensors}
+
+
+def _encode(value: Any, tensors: dict[str, Tensor], prefix: str) -> Any:
+    """Return an optimizer's state as JSON values, and add its tensors to `tensors`."""
+    if isinstance(value, Tensor):
+        name = f"{prefix}{len(tensors)}"
+        tensors[name] = get_local(value).to_dense()
+        return {"tensor": name, "sharded": is_sharded(value)}
+    if isinstance(value, Mapping):
+        return {"items": [[key, _encode(each, tensors, prefix)] for key, each in value.items()]}
+    if isinstance(value, list | tuple):
+        return [_encode(each, tensors, prefix) for each in value]
+    if value is None or isinstance(value, int | float | str):
+        return value
+    raise QuorateError(
+        f"the optimizer's state holds a `{type(value).__name__}`, which can't be sent to other processes",
+        "save `optimizer.state_dict()` on each process, into a file of its own",
+    )
+
+
+def _decode(value: Any, convert: Callable[[dict[str, Any]], Tensor]) -> Any:
+    if isinstance(value, list):
+        return [_decode(each, convert) for each in value]
+    if isinstance(value, dict):
+        return convert(value) if "tensor" in value else {key: _decode(each, convert) for key, each in value["items"]}
+    return value
+
+
+class SavedState:
+    """A state that is about to be loaded.
+
+    Raises:
+        QuorateError: If it is damaged, or of a later format.
+    """
+
+    def __init__(self, state: Any, loop: OptimizerLoop) -> None:
+        self._loop = loop
+        try:
+            self._header, self._tensors = json.loads(state["header"]), state["tensors"]
+            version = self._header["format"]
+        except (TypeError, KeyError, ValueError) as error:
+            raise QuorateError("this is no state of a loop", "pass what `loop.state_dict()` has returned") from error
+        if version != FORMAT:
+            raise QuorateError(
+                f"the state of the loop has format {version}, which this version can't read", "upgrade Quorate"
+            )
+        listed = [name for each in self._header["ranks"].values() for name in each["tensors"]]
+        if missing := [name for name in listed if name not in self._tensors]:
+            raise QuorateError(
+                f"the state of the loop lacks the tensor `{missing[0]}`",
+                "save and load `loop.state_dict()` as a whole, with `torch.save` and `torch.load`",
+            )
+
+    def find_mismatch(self) -> str:
+        """Return why the state does not belong to the loop's program and parameters; "" if it does."""
+        now, before = describe_program(self._loop), self._header["program"]
+        for key, value in now.items():
+            if before.get(key, value) != value:
+                return f"it is that of {key} = {before[key]}, and the loop has {value}"
+        held = self._loop.find_parameters()
+        for name in self._header["parameters"]:
+            if name not in held:
+                return f"it has the parameter `{name}`, which the optimizer does not have"
+        return ""
+
+    def matches_model(self) -> bool:
+        """Return whether the model has the parameters that it showed when the state was taken."""
+        held = self._loop.find_parameters()
+        return bool(
+            compute_checksum(get_local(held[name]) for name in self._header["parameters"]) == self._header["checksum"]
+        )
+
+    def restore(self, everyone: Replicas, replicas: Replicas, model: Mapping[str, Tensor]) -> None:
+        """Restart the program from this state; all processes must call this.
+
+        Args:
+            everyone: All processes.
+            replicas: The processes that hold the same parameters.
+            model: The model's tensors, by name.
+
+        Raises:
+            QuorateError: If the processes have states of different steps, or of other shards.
+        """
+        loop, header, rank = self._loop, self._header, everyone.node.rank
+        has_own = str(rank) in header["ranks"] and header["size"] == everyone.node.size
+        steps, have_own = zip(*everyone.gather_numbers([header["step"], has_own]), strict=True)
+        if len(set(steps)) > 1:
+            raise QuorateError(
+                f"the processes have loaded states of different steps: {', '.join(map(str, steps))}",
+                "load the same checkpoint on all processes",
+            )
+        held = loop.find_parameters()
+        if all(have_own):
+            for name, value in self._select(f"{rank}.model.").items():
+                if name in model:
+                    get_local(model[name]).copy_(value)
+            self._restore_optimizer(header["ranks"][str(rank)]["optimizer"], held)
+        elif replicas is not everyone:
+            raise QuorateError(
+                "a sharded model needs each process's own state of the loop, with the same number of processes",
+                "save and load `loop.state_dict()` on each process, in a file of its own",
+            )
+        else:
+            replicas.broadcast([get_local(each) for each in model.values()])
+            if loop.name != "synchronous_sgd" or any(".own." in name for name in self._tensors):
+                self._warn_of_missing_ranks(everyone)
+        if header["is_exchanging"]:
+            warn(
+                everyone,
+                "the checkpoint was taken while an exchange overlapped with the steps, so that exchange is left out"
+                " and its changes are sent with the next one",
+            )
+        own = nest(self._select(f"{rank}.own.")) if all(have_own) else {}
+        frozen = {name: each for name, each in held.items() if each.requires_grad and name not in header["parameters"]}
+        for parameter in frozen.values():  # the state has the earlier layout; they join at the next step
+            parameter.requires_grad = False
+        try:
+            loop.start(ProgramState(header["step"], nest(self._select("shared.")), own), header["parameters"])
+        finally:
+            for parameter in frozen.values():
+                parameter.requires_grad = True
+        loop.steps = header["steps"]
+
+    def _warn_of_missing_ranks(self, everyone: Replicas) -> None:
+        size = self._header["size"]
+        if size != everyone.node.size:
+            cause = f"the checkpoint is of {size} processes, not {everyone.node.size}"
+        else:
+            cause = "the checkpoint lacks the own state of some processes (save it within `with loop.checkpoint():`)"
+        warn(everyone, f"{cause}, so all continue from its model and optimizer, without the residuals of the codec")
+
+    def _select(self, prefix: str) -> dict[str, Tensor]:
+        listed = {name for each in self._header["ranks"].values() for name in each["tensors"]}
+        return {name.removeprefix(prefix): self._tensors[name] for name in sorted(listed) if name.startswith(prefix)}
+
+    def _restore_optimizer(self, encoded: Any, held: Mapping[str, Tensor]) -> None:
+        """Replace the state of the optimizer; its settings stay."""
+        if encoded is None:
+            return
+        optimizer = self._loop.optimizer
+        groups = optimizer.param_groups
+        numbers = {id(each): number for number, each in enumerate(p for group in groups for p in group["params"])}
+        state = {
+            numbers[id(held[name])]: _decode(each, partial(self._convert, held[name]))
+            for name, each in encoded["items"]
+        }
+        settings = [group | {"params": [numbers[id(each)] for each in group["params"]]} for group in groups]
+        optimizer.load_state_dict({"state": state, "param_groups": settings})
+        for group, loaded in zip(groups, optimizer.param_groups, strict=True):  # wrappers may hold the old objects
+            group.update(loaded)
+        optimizer.param_groups = groups
+
+    def _convert(self, parameter: Tensor, entry: dict[str, Any]) -> Tensor:
+        value: Tensor = self._tensors[entry["tensor"]].clone()
+        if not entry["sharded"]:
+            return value
+        whole = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False)
+        get_local(whole).copy_(value)
+        return whole
+
+
+def warn(everyone: Replicas, message: str) -> None:
+    """Issue a warning on rank 0, about something that all processes have found."""
+    if everyone.node.rank == 0:
+        warnings.warn(message, QuorateWarning, stacklevel=2)

@@ -1,0 +1,293 @@
+"""Runs a program on the parameters of one optimizer; `optimizer.step()` advances it.
+
+Where the program computes a gradient, it gets the one of the loop's `backward()`. Where it updates the parameters, the
+loop's own optimizer does. The program works on a flat copy of the parameters, so the model keeps its tensors.
+
+The gradients are exchanged when they are first read after `backward()`: by clipping, by a `GradScaler`, or by
+`optimizer.step()`. What the loop sees is what its optimizer steps with.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial, reduce
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from quorate.core.errors import QuorateError
+from quorate.core.layout import Layout
+from quorate.core.missing_gradients import find_marked, set_marks
+from quorate.core.prng import Rand
+from quorate.engines.own_loop.local_gradients import LocalGradients
+from quorate.engines.own_loop.overlap import bucket_layout
+from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
+from quorate.engines.own_loop.sharding import get_local, is_sharded
+from quorate.engines.processes.node import ProcessNode
+from quorate.exchange.exchange import Exchange
+
+Program = Callable[..., Coroutine[Any, Any, Tensor]]
+
+_PREDICTABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
+"""Programs that change the parameters only after an update, and only by communication. They need fewer copies."""
+
+
+def get_program_name(program: Program) -> str:
+    """Return the name that a program has in recipes; "" for a user's own."""
+    while isinstance(program, partial):
+        program = program.func
+    package, _, name = getattr(program, "__module__", "").rpartition(".")
+    return name if package == "quorate.programs" else ""
+
+
+class OptimizerLoop:
+    """The program of one optimizer.
+
+    Args:
+        model: The whole model, without wrappers.
+        statistics: The names of the running statistics that travel with this optimizer's parameters.
+        process: The node of all processes.
+        node: The node of the processes that hold the same parameters.
+        before_exchange: Called with this object before it exchanges gradients.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        statistics: Sequence[str],
+        program: Program,
+        exchange: Exchange,
+        process: ProcessNode,
+        node: Any,
+        weights: Sequence[float] | None,
+        seed: int,
+        before_exchange: Callable[[OptimizerLoop], None],
+    ) -> None:
+        self.model, self.optimizer, self.statistics, self.program = model, optimizer, statistics, program
+        self.training, self.name = LoopTraining(optimizer, weights, Rand(seed)), get_program_name(program)
+        self.steps = 0
+        """The number of gradients that have been exchanged."""
+        self.trained: dict[str, Tensor] = {}
+        """The parameters that the program knows, by name: those that are trainable, or have been."""
+        self.given_exchange, self._process, self._replicas = exchange, process, node
+        self._before_exchange, self._is_predictable = before_exchange, self.name in _PREDICTABLE
+        self._coroutine: Coroutine[Any, Any, Tensor] | None = None
+        self._exchanged = False  # the gradients are those of the next update
+        self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
+        self._marks = LocalGradients(self.exchange)
+        self._gradient_hooks: list[RemovableHandle] = []
+        self._step_hooks: list[RemovableHandle] = []
+
+    def find_parameters(self) -> dict[str, Tensor]:
+        """Return the optimizer's parameters by name, in the model's order; then those that are not the model's."""
+        held = {id(each): each for group in self.optimizer.param_groups for each in group["params"]}
+        named = {name.replace("_orig_mod.", ""): each for name, each in self.model.named_parameters()}
+        found: dict[str, Tensor] = {name: held.pop(id(each)) for name, each in named.items() if id(each) in held}
+        return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
+
+    def find_statistics(self) -> dict[str, Tensor]:
+        """Return the running statistics by name; moving or converting a model replaces these tensors."""
+        return {name: self.model.get_buffer(name) for name in self.statistics}
+
+    def has_new_parameters(self) -> bool:
+        """Return whether the optimizer has trainable parameters that the program does not know."""
+        groups, known = self.optimizer.param_groups, self._known
+        return any(each.requires_grad and id(each) not in known for group in groups for each in group["params"])
+
+    def start(self, state: ProgramState, also: Collection[str] = ()) -> None:
+        """Start the program from the model's parameters; one that runs is stopped first.
+
+        Args:
+            also: The names of parameters that take part even if they are frozen.
+        """
+        self.stop()
+        held = self.find_parameters()
+        self.trained = {name: each for name, each in held.items() if each.requires_grad or name in also}
+        self.trained = self.trained or {name: each for name, each in held.items() if each.is_floating_point()}
+        self._parameters = list(self.trained.values())
+        self._known = {id(each) for each in self._parameters}
+        self._changed = set(self._known)  # those that may have been trained since they were last loaded
+        tensors = {name: get_local(each) for name, each in (self.trained | self.find_statistics()).items()}
+        dtype = reduce(torch.promote_types, (each.dtype for each in tensors.values()))
+        layout = bucket_layout([(name, each.shape) for name, each in tensors.items()], dtype)
+        self.layout: Layout = replace(layout, buffers=sum(tensors[name].numel() for name in self.statistics))
+        device = self._parameters[0].device
+        initial = torch.cat([each.reshape(-1).to(device, dtype) for each in tensors.values()])
+        self.training.begin(self.layout, initial)
+        self.node = LoopNode(self._process, self._replicas, self.training, state)
+        exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
+        self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
+        self.flat, self._views = initial, list(self.layout.views(initial).values())
+        self._advance()
+        self.store(statistics=True)
+        self._add_hooks(held.values())
+
+    def _add_hooks(self, parameters: Collection[Tensor]) -> None:
+        for handle in self._gradient_hooks:
+            handle.remove()
+        self._gradient_hooks.clear()
+        for parameter in parameters:
+            if parameter.is_floating_point() or parameter.is_complex():
+                trains, parameter.requires_grad = parameter.requires_grad, True  # hooks need it
+                self._gradient_hooks.append(parameter.register_post_accumulate_grad_hook(self._mark_gradient))
+                parameter.requires_grad = trains
+        self._step_hooks = self._step_hooks or [
+            self.optimizer.register_step_pre_hook(self._before_step),
+            self.optimizer.register_step_post_hook(lambda *_: self._after_step()),
+        ]
+
+    def stop(self) -> None:
+        """End the program; all workers must call this after the same step."""
+        if self._coroutine is not None:
+            self.node.finish_exchanges()
+            self._coroutine.close()
+            self._coroutine = None
+
+    def close(self) -> None:
+        """Remove all hooks and marks, without any communication."""
+        for handle in (*self._gradient_hooks, *self._step_hooks):
+            handle.remove()
+        self._unmark()
+        self._marks.close()
+        if self._coroutine is not None:
+            self._coroutine.close()
+
+    def _unmark(self) -> None:
+        self._marks.unmark([each.grad for group in self.optimizer.param_groups for each in group["params"]])
+
+    def store(self, statistics: bool = False) -> None:
+        """Copy the model's parameters to the program's, and on request its running statistics."""
+        tensors = [*self._parameters, *(self.find_statistics().values() if statistics else ())]
+        torch._foreach_copy_(self._views[: len(tensors)], [get_local(each) for each in tensors])
+
+    def _load(self, parameters: bool = True) -> None:
+        """Copy the program's running statistics to the model, and its parameters, except those that stay frozen."""
+        if parameters:
+            for parameter, view in zip(self._parameters, self._views, strict=False):
+                if parameter.requires_grad or id(parameter) in self._changed:
+                    get_local(parameter).copy_(view)
+            self._changed.clear()
+        for buffer, view in zip(self.find_statistics().values(), self._views[len(self._parameters) :], strict=True):
+            get_local(buffer).copy_(view)
+
+    def _advance(self) -> bool:
+        """Run the program to its next request. Return whether it has communicated."""
+        assert self._coroutine is not None
+        calls = self._process.progress[1]
+        while not isinstance(awaited := self._coroutine.send(None), LoopRequest):
+            awaited.wait()
+        self._request = awaited
+        if awaited.args[0] is not self.flat:
+            self.flat = awaited.args[0]
+            self._views = list(self.layout.views(self.flat).values())
+        return self._process.progress[1] != calls
+
+    def _mark_gradient(self, parameter: Tensor) -> None:
+        if is_sharded(parameter) or parameter.grad is None or not parameter.grad.is_sparse:
+            self._marks.mark(parameter.grad)
+        self._exchanged = False
+
+    @torch.no_grad()
+    def exchange(self, is_scaled: bool = False) -> None:
+        """Pass the gradients to the program; they become those of the next update, or 0 if there is none.
+
+        Args:
+            is_scaled: Whether a `GradScaler` reads them, which skips the step if they are infinite.
+        """
+        if self._exchanged:
+            return
+        self.finish_step()
+        self._unmark()
+        self._before_exchange(self)
+        self._exchanged = True
+        self.steps += 1
+        self._changed.update(id(each) for each in self._parameters if each.requires_grad)
+        if not self._is_predictable:
+            self.store()
+        own = self._flatten_gradients()
+        version, self._request.result, self._is_scaled = own._version, (float("nan"), own), is_scaled
+        try:
+            has_communicated = self._advance()
+        finally:
+            self._is_scaled = False
+        if not (self._is_predictable and self._request.is_update):
+            self._load()
+        result: Tensor | None = self._request.args[1] if self._request.is_update else None
+        if has_communicated or result is not own or own._version != version:
+            self._replace_gradients(result)
+        if is_scaled and result is not None and not result.isfinite().all():
+            # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
+            self.finish_step()
+            self._exchanged = True
+
+    def _flatten_gradients(self) -> Tensor:
+        """Return the gradients (d,), followed by the changes of the running statistics."""
+        flat, parts, missing = self.flat, [], []
+        for (name, parameter), view in zip(self.trained.items(), self._views, strict=False):
+            gradient = parameter.grad
+            if gradient is None:
+                missing.append(name)
+            parts.append(torch.zeros_like(view) if gradient is None else get_local(gradient).to_dense())
+        before = self._views[len(self._parameters) :]
+        parts += [old - new.to(flat) for old, new in zip(before, self.find_statistics().values(), strict=True)]
+        joined = torch.cat([each.reshape(-1).to(flat) for each in parts])
+        return set_marks(self.layout, joined, [name for name in missing if name in self.layout.entries])
+
+    def _replace_gradients(self, result: Tensor | None) -> None:
+        """Give the parameters the gradients (d,) of the next update, in place for whoever is reading them."""
+        if result is None:
+            for parameter in self._parameters:
+                if parameter.grad is not None:
+                    parameter.grad.zero_()
+            return
+        missing = find_marked(self.layout, result)
+        for (name, parameter), view in zip(self.trained.items(), self.layout.views(result).values(), strict=False):
+            if not parameter.requires_grad or name in missing:
+                parameter.grad = None
+            elif isinstance(self.optimizer, torch.optim.SparseAdam):
+                parameter.grad = view.to(parameter).to_sparse(1)
+            else:
+                if parameter.grad is None or parameter.grad.is_sparse:
+                    parameter.grad = torch.empty_like(parameter)
+                get_local(parameter.grad).copy_(view)
+
+    def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+        """Exchange the gradients; compute them first if the loop has given a closure."""
+        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        self.exchange()
+        if not self._request.is_update:
+            for parameter in self._parameters:
+                parameter.grad = None
+        if closure is None:
+            return None
+        if "closure" in kwargs:
+            return args, {**kwargs, "closure": lambda: loss}
+        return (args[0], lambda: loss, *args[2:]), kwargs
+
+    def _after_step(self) -> None:
+        self._exchanged = False
+        self.finish_step()
+
+    @torch.no_grad()
+    def finish_step(self) -> None:
+        """Pass the model's parameters to the program if it waits for an update, also for one that the loop skipped."""
+        if not self._request.is_update:
+            return
+        self._exchanged = False
+        self.store()
+        flat = self.flat
+        if buffers := self.layout.buffers:
+            flat[-buffers:] -= self._request.args[1][-buffers:]
+        version, self._request.result = flat._version, (flat, {})
+        has_communicated = self._advance()
+        if self._request.is_update:
+            raise QuorateError("the program updates the parameters twice per gradient, which a loop can't do")
+        is_unchanged = self._is_predictable and not has_communicated and self.flat is flat and flat._version == version
+        self._load(parameters=not is_unchanged)

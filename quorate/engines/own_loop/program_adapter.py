@@ -1,0 +1,207 @@
+"""What a program sees in place of a node, a training and an optimizer when a user's loop does the computing."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from quorate.core.layout import Layout
+from quorate.core.node import Node
+from quorate.core.prng import Rand
+from quorate.core.trees import Tree, map_tree
+from quorate.engines.own_loop.sharding import get_local
+from quorate.engines.processes.coroutines import Work
+from quorate.engines.processes.node import ProcessNode
+from quorate.training.gradient import Batch
+
+UNLIMITED = 1 << 62
+
+
+class LoopRequest:
+    """An awaitable for a computation of the loop: a gradient, or a step of the optimizer."""
+
+    def __init__(self, is_update: bool, args: tuple[Any, ...]) -> None:
+        self.is_update, self.args = is_update, args
+        self.result: tuple[Any, Any] | None = None
+
+    def __await__(self) -> Generator[LoopRequest, None, Any]:
+        if self.result is None:
+            yield self
+        return self.result
+
+
+@dataclass
+class ProgramState:
+    """What a program has committed.
+
+    Args:
+        step: The number of steps done.
+        shared: The state that is equal on all workers.
+        own: This worker's state.
+    """
+
+    step: int = 0
+    shared: Tree = field(default_factory=dict)
+    own: Tree = field(default_factory=dict)
+
+
+class LoopNode:
+    """A node that leaves gradients and updates to the loop, and keeps the program's state in memory.
+
+    Args:
+        process: The node of all processes.
+        node: The node of the processes that run the program together.
+        state: The state with which the program starts; it takes its defaults for what is missing.
+    """
+
+    def __init__(self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState) -> None:
+        self._process, self._node, self._training, self.state = process, node, training, state
+        self._in_transit: list[Work[Any]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._node, name)
+
+    def among(self, ranks: Sequence[int]) -> Any:
+        group: Any = self._node.among(ranks)
+        return self if group is self._node else _LoopGroup(group, self.compute)
+
+    def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
+        if function == self._training.gradient or function is self._training.update_of_loop:
+            return LoopRequest(function is self._training.update_of_loop, args)
+        return self._node.compute(function, *args, samples=samples, donate=donate)
+
+    def spawn(self, program: Coroutine[Any, Any, Any]) -> Work[Any]:
+        started = self._process.spawn(program)
+        work: Work[Any] = Work(lambda: self._in_transit.remove(work) or started.wait())  # type: ignore[func-returns-value]
+        self._in_transit.append(work)
+        return work
+
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether an exchange overlaps with the present step."""
+        return bool(self._in_transit)
+
+    def finish_exchanges(self) -> None:
+        """Wait for the exchanges that overlap with the present step; all workers must call this."""
+        for work in list(self._in_transit):
+            work.wait()
+
+    def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        device, saved = self._training.initial().device, self.state
+        shared, own = (
+            map_tree(lambda tensor: tensor.to(device, copy=True), {**defaults, **found})
+            for defaults, found in ((shared, saved.shared), (own, saved.own))
+        )
+        self.state = ProgramState(saved.step, shared, own)
+        return saved.step, shared, own
+
+    def commit(
+        self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        self.state = ProgramState(step, shared, own)
+        self._process.commit(step, loss, shared, own, metrics)
+
+
+class _LoopGroup:
+    """The node of some workers, which leaves gradients and updates to the loop."""
+
+    def __init__(self, group: Node, compute: Callable[..., Any]) -> None:
+        self._group, self.compute = group, compute
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._group, name)
+
+
+class LoopTraining:
+    """Stands in for `quorate.training.training.Training` and for the program's optimizer: the loop has the data.
+
+    A program with load balancing decides on `shares`, by which `quorate.split_batches` divides the loop's batches.
+
+    Args:
+        weights: The weights of the workers in averages; None: equal weights.
+    """
+
+    in_loop: ClassVar[bool] = True
+    old_rules: ClassVar[bool] = False
+    any_data: ClassVar[bool] = False
+
+    def __init__(self, optimizer: torch.optim.Optimizer, weights: Sequence[float] | None, rand: Rand) -> None:
+        self.weights, self.rand, self._optimizer = weights, rand, optimizer
+        self.update_of_loop = _UpdateOfLoop()
+        self.shares: Sequence[int] | None = None
+        """How much of a batch each worker should get, relative to the others; None: all the same."""
+        self.smallest_batch = UNLIMITED
+        """The least share that a worker can get. The shares stay equal until the loop divides its batches by them."""
+
+    def begin(self, layout: Layout, initial: Tensor) -> None:
+        """Set the layout and the parameters (d,) with which a program starts."""
+        self.layout, self._initial = layout, initial
+
+    def initial(self) -> Tensor:
+        return self._initial
+
+    def batch(self, rank: int, step: int, size: Any) -> Batch:
+        return Batch(torch.empty(0, dtype=torch.int64), 0, ("forward", rank, step), self.rand)
+
+    def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
+        """Take note of the sizes that the workers' batches should have."""
+        self.shares = sizes
+        return self.batch(rank, step, 0)
+
+    def divided_weights(self, sizes: Sequence[int]) -> Sequence[float] | None:
+        """Return the workers' weights: their shares of the last batch, if the loop has divided it."""
+        return self.weights
+
+    def gradient(self, *_: Any) -> Any:
+        raise AssertionError("the loop computes the gradients")
+
+    async def average_optimizer(self, node: Node) -> None:
+        """Give all workers the mean of their optimizers' states, so that equal gradients mean equal steps."""
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                state = self._optimizer.state.get(parameter, {})
+                for name in sorted(state):
+                    if isinstance(state[name], Tensor) and state[name].is_floating_point():
+                        value = get_local(state[name])
+                        mean = await node.all_reduce(value.to(parameter.device, copy=True).reshape(-1), 1 / node.size)
+                        value.copy_(mean.reshape(value.shape))
+
+    def report(self, text: str) -> None:
+        """Print how the program has chosen to train."""
+        print(text, file=sys.stderr, flush=True)
+
+    @property
+    def replica_weights(self) -> Sequence[float] | None:
+        """Each worker's share of the samples, as the loop's owner gives them."""
+        return self.weights
+
+    def relative_weight(self, rank: int) -> float:
+        """Return a worker's weight over the mean weight."""
+        return 1.0 if self.weights is None else self.weights[rank] * len(self.weights)
+
+    def with_frozen(self, parameters: Tensor, step: int) -> Tensor:
+        """Return the parameters: the loop freezes layers by itself."""
+        return parameters
+
+    @property
+    def lr(self) -> float:
+        """The current learning rate, which adaptive synchronisation periods depend on."""
+        return float(self._optimizer.param_groups[0]["lr"])
+
+    def update(self, _: Layout) -> _UpdateOfLoop:
+        return self.update_of_loop
+
+
+class _UpdateOfLoop:
+    """Stands in for `quorate.training.optimizer.Update`."""
+
+    def __call__(self, *_: Any) -> Any:
+        raise AssertionError("the loop's optimizer computes the updates")
+
+    def at(self, _: int) -> _UpdateOfLoop:
+        return self

@@ -1,0 +1,159 @@
+"""The copies of a model on all workers: how they become equal, for good or for a while."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from quorate.core.errors import QuorateError
+from quorate.engines.own_loop.replicas import Replicas
+from quorate.engines.own_loop.sharding import find_replicas, get_local, is_sharded, reshard
+from quorate.engines.processes.node import ProcessNode
+from quorate.engines.processes.same_on_all import require_same_model
+
+_STATISTICS = ("running_mean", "running_var")
+
+
+def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [each for group in optimizer.param_groups for each in group["params"]]
+
+
+def require_disjoint(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Refuse optimizers that share a parameter, or that have none of the model.
+
+    Raises:
+        QuorateError: With the name of the first shared parameter.
+    """
+    reshard(model)
+    held = [{id(each) for each in _list_parameters(optimizer)} for optimizer in optimizers]
+    counts = {name: sum(id(parameter) in each for each in held) for name, parameter in model.named_parameters()}
+    if not any(counts.values()):
+        raise QuorateError(
+            "the optimizer has no parameter of the model",
+            "create it with `model.parameters()`, after the model has been moved or sharded",
+        )
+    if shared := [name for name, count in counts.items() if count > 1]:
+        raise QuorateError(
+            f"several optimizers have the parameter `{shared[0]}`", "give each parameter to one optimizer"
+        )
+
+
+def assign_statistics(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[list[str]]:
+    """Return for each optimizer the names of the running statistics that travel with its parameters.
+
+    Statistics go to the optimizer of the smallest module around them that has parameters in any.
+    """
+    owners = {id(each): number for number, optimizer in enumerate(optimizers) for each in _list_parameters(optimizer)}
+    assigned: list[list[str]] = [[] for _ in optimizers]
+    for name, buffer in model.named_buffers():
+        path = name.split(".")
+        if path[-1] in _STATISTICS and buffer.is_floating_point():
+            around = (model.get_submodule(".".join(path[:length])) for length in reversed(range(len(path))))
+            found = (owners[id(each)] for module in around for each in module.parameters() if id(each) in owners)
+            assigned[next(found, 0)].append(name)
+    return assigned
+
+
+class ReplicatedModel:
+    """A model of which each worker has a copy; all processes must create this, and call its methods.
+
+    Raises:
+        QuorateError: If the copies differ in more than their values.
+    """
+
+    def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer], node: ProcessNode) -> None:
+        require_same_model(module)
+        self.module, self._optimizers = module, optimizers
+        ranks = find_replicas(module, node)
+        self.is_sharded = len(ranks) < node.size
+        self.everyone = Replicas(node, node.device)
+        self.replicas = Replicas(node.among(ranks), node.device) if self.is_sharded else self.everyone
+        """The processes that hold the same parameters, or the same shards of them."""
+        self._own_values: dict[tuple[int, int], Tensor] = {}
+        self._depth = 0
+
+    @property
+    def shows_average(self) -> bool:
+        """Whether the model holds the average only for a while."""
+        return self._depth > 0
+
+    def find_buffers(self) -> dict[str, Tensor]:
+        """Return the floating-point buffers of the model's `state_dict`; others are caches, counters or constants."""
+        return {
+            f"{prefix}.{name}".lstrip("."): buffer
+            for prefix, module in self.module.named_modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if buffer.is_floating_point()
+            and not buffer.is_sparse
+            and name not in getattr(module, "_non_persistent_buffers_set", ())
+        }
+
+    def _group_by_holders(self, tensors: Sequence[Tensor]) -> list[tuple[Replicas, list[Tensor]]]:
+        """Return this process's parts of tensors, by the processes that have copies of them."""
+        unique = {id(each): each for each in tensors}.values()
+        return [
+            (self.replicas, [get_local(each) for each in unique if is_sharded(each)]),
+            (self.everyone, [get_local(each) for each in unique if not is_sharded(each)]),
+        ]
+
+    def _list_optimized(self) -> list[Tensor]:
+        return [each for optimizer in self._optimizers for each in _list_parameters(optimizer)]
+
+    def find_unoptimized(self) -> list[str]:
+        """Return the names of the parameters that have a gradient, but no optimizer."""
+        held = {id(each) for each in self._list_optimized()}
+        return [name for name, each in self.module.named_parameters() if each.grad is not None and id(each) not in held]
+
+    def broadcast(self) -> None:
+        """Give all workers the parameters and buffers of rank 0."""
+        reshard(self.module)
+        tensors = [*self.module.parameters(), *self.module.buffers(), *self._list_optimized()]
+        for holders, parts in self._group_by_holders([each for each in tensors if not each.is_sparse]):
+            holders.broadcast(parts)
+
+    def average(self, weight: float | None, own_values: list[tuple[Tensor, Tensor]] | None = None) -> None:
+        """Give all workers the average of their parameters and buffers.
+
+        Args:
+            weight: This worker's weight; None: equal weights.
+            own_values: Receives each tensor that changes, with a copy of its values before.
+        """
+        reshard(self.module)
+        trainable = [each for each in self.module.parameters() if each.requires_grad]
+        parameters = [
+            each for each in (*self._list_optimized(), *trainable) if each.is_floating_point() or each.is_complex()
+        ]
+        for holders, parts in self._group_by_holders([*parameters, *self.find_buffers().values()]):
+            different = holders.find_different(parts)
+            if own_values is not None:
+                own_values += [(each, each.clone()) for each in different]
+            share = 1 / holders.node.size if weight is None else weight * self.replicas.node.size / holders.node.size
+            holders.average(different, share)
+
+    @contextmanager
+    def show_average(self, weight: float | None) -> Iterator[None]:
+        """Let the model hold the average within this context."""
+        own_values: list[tuple[Tensor, Tensor]] = []
+        before = self._own_values
+        self._depth += 1
+        try:
+            self.average(weight, own_values)
+            self._own_values = {_locate(tensor): value for tensor, value in own_values} | before
+            yield
+        finally:
+            self._depth, self._own_values = self._depth - 1, before
+            reshard(self.module)
+            for tensor, value in own_values:
+                tensor.copy_(value)
+
+    def get_own_value(self, tensor: Tensor) -> Tensor:
+        """Return this process's own part of a tensor, also while the model shows the average."""
+        local = get_local(tensor)
+        return self._own_values.get(_locate(local), local)
+
+
+def _locate(tensor: Tensor) -> tuple[int, int]:
+    return tensor.data_ptr(), tensor.numel()

@@ -1,0 +1,59 @@
+"""Warns if all workers compute the same batch in their first step."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
+
+from quorate.engines.own_loop.loop_state import warn
+from quorate.engines.own_loop.replicas import Replicas, compute_checksum
+from quorate.engines.own_loop.sharding import get_local
+
+
+class FirstBatch:
+    """Watches a model until its first step. Its inputs are compared, and its gradients if `forward` is not called.
+
+    Args:
+        on_ddp: Called with a `DistributedDataParallel` that calls the model.
+    """
+
+    def __init__(self, model: nn.Module, on_ddp: Callable[[DistributedDataParallel], None]) -> None:
+        self._inputs: list[int] = []
+        self._handle = None
+
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
+        def record(_: nn.Module, args: Any, kwargs: Any) -> None:  # no method, or copies of the model would copy it
+            if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
+                on_ddp(wrapper)
+            tensors = [each for each in tree_leaves((args, kwargs)) if type(each) is Tensor]
+            if tensors and torch.is_grad_enabled():
+                with contextlib.suppress(RuntimeError):  # tensors without values, as in `torch.vmap`
+                    self._inputs.append(compute_checksum(tensors))
+
+        with contextlib.suppress(RuntimeError):  # TorchScript has no hooks
+            self._handle = model.register_forward_pre_hook(record, with_kwargs=True)
+
+    def close(self) -> None:
+        """Stop watching."""
+        if self._handle is not None:
+            self._handle.remove()
+
+    def compare(self, parameters: Iterable[Tensor], everyone: Replicas) -> None:
+        """Warn if all processes had the same batch; all must call this after their first `backward()`."""
+        self.close()
+        gradients = [get_local(each.grad) for each in parameters if each.grad is not None]
+        has_gradient = any(each.to_dense().any() for each in gradients)
+        inputs = compute_checksum([torch.tensor(self._inputs)]) if self._inputs else 0
+        found = everyone.gather_numbers([inputs or (compute_checksum(gradients) if has_gradient else 0)])
+        if len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found):
+            warn(
+                everyone,
+                f"all {len(found)} processes have computed the same first batch, so they do the work of one;"
+                " iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`",
+            )

@@ -1,0 +1,68 @@
+"""Models that FSDP2 shards within a site: each process exchanges its shards with the same shards of the other sites."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.errors import QuorateError
+from quorate.engines.processes.node import ProcessNode
+
+_HINT = (
+    "shard within each site only: mesh = init_device_mesh(device, (sites, processes),"
+    ' mesh_dim_names=("sites", "shard")), then fully_shard(model, mesh=mesh["shard"])'
+)
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    """Return whether a tensor is a `DTensor`, without importing its slow module."""
+    return hasattr(type(tensor), "to_local")
+
+
+def get_local(tensor: Tensor) -> Tensor:
+    """Return this process's part of a tensor. It shares the tensor's memory, and autograd does not see writes to it."""
+    if is_sharded(tensor):
+        with torch.no_grad():
+            tensor = tensor.to_local()  # type: ignore[attr-defined]
+    return tensor.data
+
+
+def reshard(model: nn.Module) -> None:
+    """Drop the whole parameters that FSDP2 keeps after a forward pass, so that the next one reads the shards."""
+    for module in model.modules():
+        if any(each.__name__ == "FSDPModule" for each in type(module).__mro__):
+            module.reshard()  # type: ignore[operator]
+
+
+def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
+    """Return the ranks that hold the same part of a model as this process; all must call this.
+
+    Raises:
+        QuorateError: If the model is sharded over all processes, only in part, or differently at the sites.
+    """
+    if any(type(each).__name__ == "FullyShardedDataParallel" for each in model.modules()):
+        raise QuorateError("the model uses `FullyShardedDataParallel` (FSDP1), which is not supported", _HINT)
+    sharded: list[Any] = [each for each in model.parameters() if is_sharded(each)]
+    if not sharded:
+        return list(range(node.size))
+    site = sharded[0].device_mesh.mesh.flatten().tolist()
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and not is_sharded(parameter):
+            raise QuorateError(
+                f"the model is sharded, but its parameter `{name}` is not",
+                "call `fully_shard` on the whole model, too, after its blocks",
+            )
+    if any(each.device_mesh.mesh.flatten().tolist() != site for each in sharded):
+        raise QuorateError("the parameters are sharded over different device meshes", _HINT)
+    if len(site) == node.size:
+        raise QuorateError(
+            f"the model's device mesh has all {node.size} processes, so FSDP2 itself synchronises them in every step",
+            _HINT,
+        )
+    own = torch.tensor([site.index(node.rank), len(site)], device=node.device)
+    places = [each.tolist() for (each,) in node.all_gather((own,)).wait()]
+    if len({size for _, size in places}) > 1:
+        raise QuorateError("the sites shard the model over different numbers of processes", _HINT)
+    return [rank for rank, place in enumerate(places) if place == own.tolist()]

@@ -1,0 +1,123 @@
+"""Finds the model and the optimizers inside the wrappers of PyTorch and of training frameworks."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import LBFGS, Optimizer
+
+from quorate.core.errors import QuorateError
+
+_INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer")
+_SAVING = ("save_state", "save_model")
+
+
+def unwrap_model(model: nn.Module) -> nn.Module:
+    """Return the module inside `DistributedDataParallel` and `torch.compile`."""
+    if not isinstance(model, nn.Module):
+        raise QuorateError(
+            f"the model must be a `torch.nn.Module`, but is a `{type(model).__name__}`",
+            "put several models into one `torch.nn.ModuleList`",
+        )
+    if isinstance(model, DistributedDataParallel):
+        return unwrap_model(model.module)
+    inner = model._modules.get("_orig_mod") if isinstance(model._modules, dict) else None
+    return model if inner is None else unwrap_model(inner)
+
+
+def unwrap_optimizers(given: Any) -> list[Optimizer]:
+    """Return the optimizers that do the steps, from one optimizer or a list of them.
+
+    Raises:
+        QuorateError: If one is no optimizer of PyTorch, or one that the workers can't use.
+    """
+    found = [_unwrap_optimizer(each) for each in (given if isinstance(given, Sequence) else [given])]
+    if not found:
+        raise QuorateError("there is no optimizer", "pass the optimizer of the loop, or a list of its optimizers")
+    return found
+
+
+def _unwrap_optimizer(optimizer: Any) -> Optimizer:
+    for name in _INNER_OPTIMIZERS:
+        inner = getattr(optimizer, name, None)
+        if isinstance(inner, Optimizer) and inner is not optimizer:
+            return _unwrap_optimizer(inner)
+    if isinstance(optimizer, LBFGS):
+        raise QuorateError(
+            "LBFGS computes several gradients in a step, which workers can't exchange", "use SGD or Adam"
+        )
+    if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+        raise QuorateError(
+            "`ZeroRedundancyOptimizer` synchronises all workers in every step by itself",
+            "use the plain optimizer; to save memory, shard the model within each site with FSDP2",
+        )
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        raise QuorateError(
+            f"`{type(optimizer).__name__}` is no `torch.optim.Optimizer`, and wraps none",
+            "pass the optimizer of the loop, or a list of its optimizers",
+        )
+    return optimizer  # type: ignore[no-any-return]
+
+
+def find_ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
+    """Return the `DistributedDataParallel` modules around a model or its parts; torch keeps no list of them."""
+    own = {id(each) for each in model.parameters()}
+    classes: list[type] = [DistributedDataParallel]
+    for each in classes:
+        classes += each.__subclasses__()
+    wrappers = [each for each in gc.get_referrers(*classes) if issubclass(type(each), DistributedDataParallel)]
+    built = [each for each in wrappers if hasattr(each, "reducer")]
+    return [each for each in built if any(id(parameter) in own for parameter in each.parameters())]
+
+
+def _skip_synchronisation(wrapper: DistributedDataParallel, *_: Any) -> None:
+    wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
+
+
+@contextmanager
+def silence_ddp(wrapper: DistributedDataParallel) -> Iterator[None]:
+    """Keep a `DistributedDataParallel` from averaging gradients and broadcasting buffers, as its `no_sync` does.
+
+    Raises:
+        QuorateError: If it has a static graph, with which it always averages.
+    """
+    if wrapper.static_graph:
+        raise QuorateError(
+            "the model is wrapped in `DistributedDataParallel` with `static_graph=True`, which always averages",
+            "leave out `static_graph`, or the wrapper",
+        )
+    before = wrapper.require_backward_grad_sync
+    _skip_synchronisation(wrapper)
+    with wrapper.register_forward_pre_hook(_skip_synchronisation):  # frameworks set the flags again
+        try:
+            yield
+        finally:
+            wrapper.require_backward_grad_sync, wrapper.require_forward_param_sync = before, True
+
+
+@contextmanager
+def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[Any]]) -> Iterator[None]:
+    """Run the methods `save_state` and `save_model` of an `accelerate.Accelerator` within a context."""
+    before = {name: vars(accelerator).get(name) for name in _SAVING}
+
+    def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def save(*args: Any, **kwargs: Any) -> Any:
+            with context():
+                return method(*args, **kwargs)
+
+        return save
+
+    for name in _SAVING:
+        setattr(accelerator, name, wrap(getattr(accelerator, name)))
+    try:
+        yield
+    finally:
+        for name, method in before.items():
+            delattr(accelerator, name) if method is None else setattr(accelerator, name, method)

@@ -1,0 +1,86 @@
+"""A script's own training loop on several processes, by one `with` around the loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from quorate.core.errors import QuorateError
+from quorate.engines.own_loop.joining import is_distributed, join_processes
+from quorate.engines.own_loop.split_batches import ACTIVE
+from quorate.engines.own_loop.split_batches import split_batches as split_batches
+from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.engines.own_loop.wrappers import unwrap_model, wrap_saving
+from quorate.engines.processes.same_on_all import require_same
+from quorate.exchange.codecs import Codec
+from quorate.runs.own_loop.settings import LoopSettings
+
+
+@contextmanager
+def distributed(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    program: str | Mapping[str, Any] | Callable[..., Any] = "synchronous_sgd",
+    *,
+    codec: str | Mapping[str, Any] | Codec | Sequence[str | Mapping[str, Any]] | None = None,
+    device: str | None = None,
+    timeout: float = 300.0,
+    accelerator: Any = None,
+    **settings: Any,
+) -> Iterator[DistributedLoop | None]:
+    """Train in the loop within, on all processes that torchrun or a framework has started.
+
+    with quorate.distributed(model, optimizer, "local_sgd", period=8):
+        for x, y in loader:
+            ...
+
+    A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
+    seeds draw different random numbers within it, so that each shuffles the data in an order of its own. See
+    `DistributedLoop` for what a loop may do, and for checkpoints.
+
+    Args:
+        model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each site.
+        optimizer: The optimizer, or a list of optimizers. Each may be wrapped by a framework.
+        program: The name of a program in recipes, its table, or a function like one. "auto" chooses how often and in
+            which form workers synchronise, and prints its choice.
+        codec: A codec, its name or table in recipes, or a list of these that follow one another. A single name or table
+            of a codec with a considerable error stands for that codec inside `error_feedback`. None: no compression.
+        device: "cpu" (gloo) or "cuda" (NCCL), for a new process group; None: the model's device.
+        timeout: The seconds after which a call fails that some process has not joined. A process group that exists
+            keeps its own.
+        accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
+            `DistributedLoop.checkpoint`.
+        settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
+            `aggregator="median"`, `seed=1`. `period` may be a number of steps.
+
+    Yields:
+        The loop; None in a single process without a process group, where the loop runs as it is.
+
+    Raises:
+        QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
+    """
+    chosen = LoopSettings(program, codec, settings)
+    if device not in (None, "cpu", "cuda", "auto"):
+        raise QuorateError(f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out: it is the model's")
+    if accelerator is not None and not hasattr(accelerator, "save_state"):
+        raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    if not is_distributed():
+        yield None
+        return
+    found = next((each.device for each in unwrap_model(model).parameters()), torch.device("cpu"))
+    with ExitStack() as stack:
+        node = stack.enter_context(join_processes(found, device or found.type, timeout))
+        require_same(
+            chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node.device
+        )
+        chosen.require_runnable(node.size)
+        loop = DistributedLoop(model, optimizer, chosen.program, node, exchange=chosen.exchange, seed=chosen.seed)
+        stack.enter_context(loop)
+        stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
+        if accelerator is not None:
+            stack.enter_context(wrap_saving(accelerator, loop.checkpoint))
+        yield loop

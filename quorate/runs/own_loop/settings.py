@@ -1,0 +1,177 @@
+"""The arguments of `quorate.distributed`, read as the tables of a recipe."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from quorate.core import registry
+from quorate.core.errors import QuorateWarning, RecipeError, suggestion
+from quorate.engines.own_loop.ddp_hook import with_error_feedback
+from quorate.exchange.codecs import Codec
+from quorate.exchange.exchange import Exchange
+from quorate.programs import plan_of
+from quorate.runs.recipe import builders, schema
+
+IN_LOOPS = ("synchronous_sgd", "local_sgd", "diloco", "auto")
+"""The programs that error messages suggest."""
+_FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
+_OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
+_OF_LOOP = {
+    "steps": "the loop decides when it ends",
+    "learning_rate": "use a scheduler of `torch.optim.lr_scheduler`",
+}
+_PERIODS = ("period", "site_period")
+
+
+class LoopSettings:
+    """The program and the exchange of a loop; see `quorate.distributed` for the arguments.
+
+    Raises:
+        RecipeError: If a name or a setting is unknown, missing, or of the wrong type.
+    """
+
+    def __init__(
+        self, program: str | Mapping[str, Any] | Callable[..., Any], codec: Any, given: Mapping[str, Any]
+    ) -> None:
+        settings = dict(given)
+        if isinstance(program, Mapping):
+            settings = {key: value for key, value in program.items() if key != "name"} | settings
+            program = str(program.get("name"))
+        for name in _OF_LOOP.keys() & settings.keys():
+            warnings.warn(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}", QuorateWarning, stacklevel=4)
+            del settings[name]
+        self._facts = {
+            "the program": _describe(program),
+            "the codec": _describe(codec),
+            "a setting": _describe(settings),
+        }
+        self.seed: int = registry.typed("`seed`", int, settings.pop("seed", 0), "seed=0")
+        self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
+        self._name = program if isinstance(program, str) else ""
+        if program == "auto" or settings.get("load_balancing"):
+            settings.setdefault("batch", _FINE)
+        if isinstance(program, str):
+            self.program = _build_program(program, settings)
+        else:
+            parts = {name: _build_part(name, value) for name, value in settings.items() if name in schema.OF_PROGRAM}
+            self.program = partial(program, **settings | parts)
+        self.require_runnable(2, only_kind=True)
+
+    def describe(self) -> dict[str, str]:
+        """Return texts that must be the same on all processes, by what they describe."""
+        return self._facts
+
+    def require_runnable(self, size: int, only_kind: bool = False) -> None:
+        """Refuse a program that can't run in the loops of a number of processes.
+
+        Args:
+            only_kind: Whether to refuse only what no number of processes would allow.
+        """
+        if not self._name or (only_kind and self._name not in IN_LOOPS):
+            return
+        plan = plan_of(self.program, size, exchange=self.exchange)
+        if plan.workload not in ("replicated", "chosen") or plan.trainers != size:
+            raise _refuse_program(self._name)
+
+
+def _refuse_program(name: str) -> RecipeError:
+    return RecipeError(
+        f"`{name}` can't run in your own loop, where each process trains the whole model on its own batches",
+        f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
+    )
+
+
+def _describe(value: Any) -> str:
+    """Return a text that is equal on processes with equal arguments: without the addresses of objects."""
+    if isinstance(value, Mapping):
+        return str({key: _describe(each) for key, each in sorted(value.items())})
+    if isinstance(value, list | tuple):
+        return str([_describe(each) for each in value])
+    if isinstance(value, partial):
+        return _describe([value.func, value.args, value.keywords])
+    text = repr(value)
+    return str(getattr(value, "__qualname__", type(value).__qualname__)) if " at 0x" in text else text
+
+
+def _to_table(value: Any) -> Any:
+    return {"name": value} if isinstance(value, str) else dict(value)
+
+
+def _is_table(value: Any) -> bool:
+    """Return whether a value describes a part, and is not the part itself."""
+    if isinstance(value, list | tuple):
+        return all(isinstance(each, str | Mapping) for each in value)
+    return isinstance(value, str | Mapping)
+
+
+def _to_tables(value: Any) -> list[dict[str, Any]]:
+    return [
+        _to_table(each) for each in (value if isinstance(value, Sequence) and not isinstance(value, str) else [value])
+    ]
+
+
+def _build_codec(kind: str, value: Any) -> Codec:
+    if not _is_table(value):
+        if not hasattr(value, "laid_out"):
+            raise RecipeError(f"`{kind}` must be a codec, its name or its table, got {value!r}", f'{kind}="int8"')
+        return value  # type: ignore[no-any-return]
+    codec = builders.codec_of(kind, _to_tables(value), Path.cwd())
+    return with_error_feedback(codec) if isinstance(value, str | Mapping) else codec
+
+
+def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
+    objects = {name: value for name, value in given.items() if not _is_table(value)}
+    if "pre_aggregator" in objects:
+        raise RecipeError("`pre_aggregator` must be a name, a table or a list of them", 'pre_aggregator="bucketing"')
+    tables = {name: schema.DEFAULTS[name] for name in _OF_EXCHANGE} | {
+        name: _to_tables(value) if name in schema.OF_LISTS else _to_table(value)
+        for name, value in given.items()
+        if name not in objects
+    }
+    if isinstance(codec, Exchange):
+        return codec
+    exchange = builders.exchange_of({**tables, "codec": [], "sparse_collective": {"name": "gather"}}, Path.cwd())
+    sparse = registry.build("sparse_collective", tables["sparse_collective"], folder=Path.cwd())
+    chosen = exchange.codec if codec is None else _build_codec("codec", codec)
+    return replace(exchange, **{"codec": chosen, "sparse_collective": sparse, **objects})
+
+
+def _build_part(kind: str, value: Any) -> Any:
+    """Return a part that a program takes as an argument, from its name, its table, or the part itself."""
+    if kind in _PERIODS and isinstance(value, int | float):
+        if isinstance(value, bool | float) or value < 1:
+            raise RecipeError(f"`{kind}` is a whole number of steps, at least 1; got {value!r}", f"{kind}=8")
+        value = {"name": "every", "tau": value}
+    if kind in schema.OF_LISTS:
+        return _build_codec(kind, value)
+    if not _is_table(value):
+        return value
+    table = _to_table(value)
+    return registry.build(kind, {"name": schema.DEFAULTS[kind].get("name"), **table}, folder=Path.cwd())
+
+
+def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
+    function = registry.find("program", name, Path.cwd())
+    kinds, accepted = schema.parts_of(function), registry.settings(function)
+    if not {"optimizer", "steps"} <= accepted.keys() or {"mesh", "cut", "algorithm", "code"} & set(kinds.values()):
+        raise _refuse_program(name)
+    given: dict[str, Any] = {"optimizer": None, "steps": 1 << 62}
+    for key, kind in kinds.items():
+        if key in settings:
+            given[key] = _build_part(kind, settings[key])
+        elif accepted[key].default is not accepted[key].empty:
+            given[key] = accepted[key].default
+        elif kind in _PERIODS:
+            raise RecipeError(f"`{name}` needs `{key}`, the number of steps between two synchronisations", f"{key}=8")
+        elif key not in given:
+            given[key] = _build_part(kind, schema.DEFAULTS[kind])
+    if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
+        known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
+        raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", suggestion(unknown[0], known))
+    table = {"name": name, **{key: value for key, value in settings.items() if key not in given}}
+    return registry.build("program", table, given, Path.cwd())
