@@ -14,12 +14,13 @@ from functools import cache
 from inspect import signature
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Never
 
 from quorate.core.errors import RecipeError
 from quorate.runs import run_folder
 from quorate.runs.progress import in_notebook, progress_bar, shown, write_line
 from quorate.runs.recipe.given import OF_A_MODEL, Described, source_of
+from quorate.runs.recipe.keywords import expand_keys
 from quorate.runs.result import Run
 from quorate.runs.run import resume as resume_run
 from quorate.runs.run import sort_places
@@ -91,7 +92,7 @@ def compare(
         log = cache(write_line)  # shows each distinct note once
         sources = [source_of(each, tables, log) for each in what if not isinstance(each, Run)]
         with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
-            found = commands.compare(sources, chosen, tune, wanted(target, metric, mode))
+            found = commands.compare(sources, chosen, tune and expand_keys(tune), wanted(target, metric, mode))
         return Results.of(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
     from quorate.runs.report.run_record import load as load_record
@@ -124,7 +125,7 @@ def _require_direction(target: Target, what: Sequence[Described], options: Mappi
 def sweep(
     what: Described,
     values: Mapping[str, Sequence[Any]],
-    *,
+    *misplaced: Never,
     seeds: int = 5,
     target: str | None = None,
     out: Path | str = "sweep.html",
@@ -136,6 +137,8 @@ def sweep(
 
     Args:
         values: by a setting's key: {"optimizer.lr": [0.01, 0.1], "algorithm": ["fed_avg", FedProx(mu=0.1)]}.
+            The short forms of `run`, such as "lr" and "period", are keys, too.
+        misplaced: none; data are given as `train_data=`.
         seeds: runs of each combination.
         target: compare the time until it is reached, e.g. "accuracy=0.95"; or, with `metric`, the "steps" or "bytes".
         out: the file of the report.
@@ -152,15 +155,15 @@ def sweep(
     from quorate.studies.experiments.measure import wanted
     from quorate.studies.experiments.results import Results
 
-    if not isinstance(values, Mapping):
+    if misplaced or not isinstance(values, Mapping):
         raise RecipeError(
-            f"the second argument of `sweep` holds the values of settings, but is a `{type(values).__name__}`",
+            "`sweep` takes what is run, then the values of settings, and everything else as keywords",
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
     chosen, tables, metric = _experiment(seeds, options)
     source = source_of(what, tables, write_line)
     with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
-        found = commands.sweep(source, values, chosen, wanted(target, metric, mode))
+        found = commands.sweep(source, expand_keys(values), chosen, wanted(target, metric, mode))
     return Results.of(found, f"Sweep of {', '.join(values)}", Path(out))
 
 
@@ -210,5 +213,8 @@ def resume(folder: Path | str, data: Path | str | None = None, *, track: Track =
     """
     recipe = run_folder.recipe_of(Path(folder))
     with use_trackers(track), progress_bar(recipe.steps) as progress:
-        resume_run(Path(folder), None if data is None else Path(data), progress, show=shown() and not in_notebook())
+        files, show = None if data is None else Path(data), shown() and not in_notebook()
+        result = resume_run(Path(folder), files, progress, show=show)
+        if in_notebook() and "steps" in result:  # real processes don't move the bar
+            progress(result["steps"], {})
     return Run(Path(folder))

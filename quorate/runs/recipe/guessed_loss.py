@@ -54,8 +54,9 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
             output = apply(model.eval(), x)
     except Exception as error:
         inputs = f" ({x.dtype} of shape {tuple(x.shape)})" if isinstance(x, Tensor) else ""
-        is_double = isinstance(x, Tensor) and x.dtype == torch.float64
-        hint = "convert the inputs: x.float()" if is_double else "the data must be pairs (input, target)"
+        dtypes = {each.dtype for each in model.parameters()}
+        differs = isinstance(x, Tensor) and x.is_floating_point() and x.dtype not in dtypes
+        hint = "give both one dtype: x.float(), model.float()" if differs else "the data must be pairs (input, target)"
         raise DataError(f"the model can't be applied to a batch of inputs{inputs}: {short(error)}", hint) from error
     if not isinstance(output, Tensor) or not isinstance(y, Tensor):
         raise RecipeError("the loss can only be guessed if the output and the targets are one tensor each", _GIVE_LOSS)
@@ -119,6 +120,7 @@ def _guess_elementwise(output: Tensor, y: Tensor, targets: Tensor, is_reconstruc
         reason = "the inputs are the targets" if is_reconstruction else "the targets are real numbers"
         return GuessedLoss(functional.mse_loss if is_plain else _mse_loss, "mse_loss", reason, {})
     _refuse_probabilities(output)
+    function: Callable[..., Tensor]
     rows = targets.reshape(-1, y.shape[1]) if y.dim() == 2 and y.shape[1] > 1 else None
     if _last_operation(output) == "Sigmoid":
         reason = "the targets are 0 or 1, and the model ends with a sigmoid"

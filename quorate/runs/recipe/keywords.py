@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from inspect import Parameter
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 
 _OF_PROGRAM = {"steps": "steps", "epochs": "epochs", "rounds": "rounds", "batch": "batch", "batch_size": "batch"}
+_PERIODS = ("period", "site_period")
 _LENGTHS = ("steps", "epochs")
 
 
@@ -50,6 +51,20 @@ def merge_keywords(base: Mapping[str, Any], given: Mapping[str, Any], folder: Pa
     return whole
 
 
+def expand_keys(values: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
+    """Return the values of a sweep with the keys of a recipe in place of short ones: `optimizer.lr` for `lr`.
+
+    Raises:
+        RecipeError: if two keys name one setting.
+    """
+    keys = {"lr": "optimizer.lr"} | {key: f"program.{name}" for key, name in _OF_PROGRAM.items()}
+    keys |= {key: f"{key}.tau" for key in _PERIODS if all(isinstance(each, int) for each in values.get(key, ()))}
+    expanded = {keys.get(key, key): each for key, each in values.items()}
+    if len(expanded) < len(values):
+        raise RecipeError(f"two of {', '.join(values)} are the same setting", "give one of them")
+    return expanded
+
+
 def _expand(key: str, value: Any) -> Any:
     """Return the table for a number or an object of settings."""
     if isinstance(value, BaseModel):
@@ -58,7 +73,7 @@ def _expand(key: str, value: Any) -> Any:
         return value
     if key == "learning_rate":
         raise RecipeError("`learning_rate` is a schedule, whose factors multiply the optimizer's rate", f"lr={value}")
-    return {"name": "every", "tau": value} if key in ("period", "site_period") else value
+    return {"name": "every", "tau": value} if key in _PERIODS else value
 
 
 def _require_complete(program: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> None:

@@ -19,7 +19,7 @@ from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.rows import is_splits
 from quorate.tasks.data.samples import data_of, subset
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
-from quorate.training.training import made
+from quorate.training.gradient import made
 
 _TEST_SHARE = 0.2
 

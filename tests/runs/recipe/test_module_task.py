@@ -102,6 +102,7 @@ def test_mistakes_are_refused_with_what_to_type(model):
             lambda: quorate.run(model, (X, Y), optimizer=lambda params: torch.optim.SGD(model.parameters())),
             "from the function's argument",
         ),
+        (lambda: quorate.sweep(model, (X, Y), {"lr": [1]}), "train_data=train_data"),
         (lambda: quorate.sweep(model, {"optimizer.lr": [1]}, train_data=(X, Y), on_evaluation=print), ".metrics"),
     ]:
         with pytest.raises(QuorateError) as raised:
@@ -113,7 +114,7 @@ def test_mistakes_are_refused_with_what_to_type(model):
 def test_a_sweep_is_reused_only_for_the_same_weights_and_data(model):
     def check(x, reused):
         options = {"train_data": (x, Y), "test_data": (x, Y), "optimizer": "sgd", "simulate": 1, **QUICK}
-        found = quorate.sweep(model, {"optimizer.lr": [0.5]}, seeds=1, processes=1, metric="loss", **options)
+        found = quorate.sweep(model, {"lr": [0.5]}, seeds=1, processes=1, metric="loss", **options)
         expected = functional.cross_entropy(train_plainly(model, x)(x), Y).item()
         assert (found.reused, found.frame()["loss"][0]) == (reused, pytest.approx(expected, rel=1e-5))
 
