@@ -27,6 +27,7 @@ NAVIGATION = {
     "What if my machines are slow or small?": ["compression", "parallel", "placement"],
     "What if the data must stay where it is?": [
         "federated",
+        "own-training",
         "vertical",
         "privacy",
         "privacy-audit",

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     run = start
     from quorate.tasks import Data as Data
     from quorate.tasks import Task as Task
+    from quorate.tasks.own_training import own_training as own_training
 
 from quorate.core import moved
 from quorate.core.version import VERSION
@@ -52,6 +53,7 @@ _PUBLIC = {
     "distributed": "runs.own_loop.distributed",
     "group": "engines.processes.process_group",
     "load": "api",
+    "own_training": "tasks.own_training",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",

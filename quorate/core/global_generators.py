@@ -59,6 +59,19 @@ def seeded(seed: int, device: torch.device | str) -> Iterator[Drawn]:
         yield lambda: any(not torch.equal(each.get_state(), was) for each, was in zip(generators, before, strict=True))
 
 
+@contextmanager
+def all_seeded(seed: int) -> Iterator[None]:
+    """Seed the generators of torch, NumPy and Python with a number of 32 bits, and restore them afterwards."""
+    before = states()
+    try:
+        with seeded(seed, "cuda" if torch.cuda.is_available() else "cpu"):
+            np.random.seed(seed)
+            random.seed(seed)
+            yield
+    finally:
+        restore(before)
+
+
 def set_seed(seed: int, device: torch.device | str) -> None:
     """Seed torch's generators for what is computed on a device."""
     for each in _torch_generators(device):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.core.trees import Tree
 from quorate.federated.local import Local, LocalWork, Train
 from quorate.training.lr_schedules import LearningRate
 
@@ -41,6 +42,7 @@ def train_locally(
         Per client its parameters (d,), or the error that ended its training.
     """
     models: list[Tensor | QuorateError] = [local(client, 0, shard, {}).initial for client, shard in clients]
+    states: list[Tree] = [{} for _ in clients]
     for time in range(times):
         works: dict[int, LocalWork] = {}
         for place, start in enumerate(models):
@@ -48,9 +50,11 @@ def train_locally(
                 client, shard = clients[place]
                 view = local(client, time, shard, {})
                 view = replace(view, numbers={"factor": learning_rate(time * rounds // times, view.clients)})
-                works[place] = replace(view.work(start, purpose="alone"), rounds_before=time * rounds // times)
+                work = view.work(start, purpose="alone")
+                works[place] = replace(work, rounds_before=time * rounds // times, state=states[place])
         for place, trained in zip(works, train(list(works.values())), strict=True):
             models[place] = trained if isinstance(trained, QuorateError) else trained.parameters
+            states[place] = {} if isinstance(trained, QuorateError) else trained.state
     return [_diverged() if isinstance(each, Tensor) and not each.isfinite().all() else each for each in models]
 
 

@@ -34,6 +34,7 @@ from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split,
 from quorate.federated.example_checks import check_examples
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
+from quorate.federated.own_work import require_plain_work, train_by_own_code
 from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
@@ -42,6 +43,7 @@ from quorate.privacy.secure_aggregation import KINDS, Participants
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
+from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
 
 BUFFERS = "buffers"
 """Where a client's memory holds its own running statistics."""
+_OWN_STATE = "own_state"  # where it holds the state of the user's training function
 _NO_SAMPLES = torch.empty(0, dtype=torch.int64)
 
 
@@ -177,7 +180,10 @@ class Client:
         training, results = self.training, list[Trained | QuorateError]()
         for work in works:
             try:
-                results.append(train(training.gradient, training.layout, work))
+                if training.own_code is None:
+                    results.append(train(training.gradient, training.layout, work))
+                else:
+                    results.append(train_by_own_code(training.own_code, work))
             except QuorateError as error:
                 results.append(error)
         return results
@@ -214,7 +220,10 @@ class Client:
         for key, task in zip(keys, tasks, strict=True):
             if key not in broadcasts:
                 broadcasts[key] = self.decode_broadcast(task.request)
-        running = [_Running(self._start(task, broadcasts[key])) for key, task in zip(keys, tasks, strict=True)]
+        running = [
+            _Running(self._start(task, broadcasts[key]), branch(task.memory, _OWN_STATE))
+            for key, task in zip(keys, tasks, strict=True)
+        ]
         while waiting := [each for each in running if each.work is not None]:
             trained = deque(self._train_waiting(tasks, running, train))
             for each in waiting:
@@ -240,6 +249,8 @@ class Client:
         privacy = privacy_of(self.uplink)
         assert privacy is not None
         try:
+            if self.training.own_code is not None:
+                refuse_steps("example-level privacy (DP-SGD)")
             check_examples(self.training, privacy.settings, self.settings.batch)
         except QuorateError as error:
             return error
@@ -350,6 +361,14 @@ class Client:
         dry_run(self._start(task, self.broadcast_templates()), planned.append)
         return planned
 
+    def require_plain_work(self) -> None:
+        """Refuse an algorithm or an attack that changes local steps, which the user's own code takes."""
+        adversary, shard = self.uplink.adversary, self._all_samples[:2]
+        for client in (0, *(() if adversary is None else adversary.byzantine(adversary.start, self.size))):
+            request = Request(0 if adversary is None else adversary.start, {})
+            for work in self.plan_work(ClientTask(client, {}, request, shard)):
+                require_plain_work(work)
+
     def coding_seconds(self, request: Request) -> float:
         """Return the seconds of decoding a request, and encoding the reply; see `quorate.exchange.coding_time`.
 
@@ -415,6 +434,7 @@ class Client:
             buffers[BUFFERS] = {"values": start[-count:] - update[-count:]}
             update[-count:] = 0
             updates["update"] = update
+        kept = {_OWN_STATE: done.state} if done.state else {}
         try:
             privacy = privacy_of(self.uplink)
             for name, update in sorted(private_updates(updates, privacy, client, request.round).items()):
@@ -436,7 +456,7 @@ class Client:
         except QuorateError as error:
             return error
         return (
-            {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers},
+            {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers, **kept},
             InMemoryReply(client, request.round, messages, numbers),
         )
 
@@ -452,8 +472,8 @@ class Client:
 class _Running:
     """A client's generator: the local work that it has yielded, and in the end its outcome, or an error."""
 
-    def __init__(self, generator: Work) -> None:
-        self._generator = generator
+    def __init__(self, generator: Work, state: Tree) -> None:
+        self._generator, self.state = generator, state
         self.work: LocalWork | None = None
         self.outcome: Outcome | None = None
         self.error: QuorateError | None = None
@@ -471,13 +491,15 @@ class _Running:
             self.work, self.error = None, trained
             self._generator.close()
             return
-        self.steps += trained.steps
+        self.steps, self.state = self.steps + trained.steps, trained.state
         self._losses += trained.loss * trained.steps
         self._advance(trained)
 
     def _advance(self, trained: Trained | None) -> None:
         try:
             self.work = next(self._generator) if trained is None else self._generator.send(trained)
+            if self.state:
+                self.work = replace(self.work, state=self.state)
         except StopIteration as stop:
             self.work, self.outcome = None, stop.value
         except QuorateError as error:

@@ -32,7 +32,7 @@ from quorate.core.trees import Tree
 from quorate.federated.baselines import train_centrally, train_locally
 from quorate.federated.client import Client
 from quorate.federated.evaluation import ClientTestData, spread
-from quorate.federated.local import Train
+from quorate.federated.local import Local, Train
 from quorate.federated.round_log import read_rounds
 
 Values = dict[int, float]
@@ -199,19 +199,38 @@ class Comparison:
         local = replace(self._clients.local(0, 0, self._shards[0], {}), shard=everything.sort().values)
         first, parameters = progress.pooled(local.initial)
         try:
-            parameters = train_centrally(
-                local,
-                self._clients.learning_rate,
-                parameters,
-                found.samples,
-                rounds,
-                self._train,
-                first,
-                progress.checkpoint_pooled,
-            )
+            if self._clients.training.own_code is not None:
+                parameters = self._pool_own_code(local, found, rounds)
+            else:
+                parameters = train_centrally(
+                    local,
+                    self._clients.learning_rate,
+                    parameters,
+                    found.samples,
+                    rounds,
+                    self._train,
+                    first,
+                    progress.checkpoint_pooled,
+                )
             found.pooled = self._evaluate(parameters, sorted(found.federated))
         except QuorateError as error:
             found.notes.append(f"pooled data: training failed: {error.problem}")
+
+    def _pool_own_code(self, local: Local, found: ClientMeasurements, rounds: int) -> Tensor:
+        """Train on pooled data by the user's function, which can only be called for whole rounds."""
+        times = max(1, round(found.samples / local.samples))
+        found.samples = times * local.samples
+        (trained,) = train_locally(
+            lambda client, time, shard, numbers: replace(local, round=time),
+            self._clients.learning_rate,
+            [(0, local.shard)],
+            times,
+            rounds,
+            self._train,
+        )
+        if isinstance(trained, QuorateError):
+            raise trained
+        return trained
 
     def _file(self, found: ClientMeasurements, counts: Sequence[int]) -> dict[str, Any]:
         """Return the content of `clients.json`: lists with an entry per client, null where nothing was measured."""

@@ -135,6 +135,8 @@ class ClientEvaluator:
         """
         training, test = self._training, self._training.task.test
         in_memory = test.in_memory and training.train.in_memory
+        if training.own_code is not None and not (training.task.has_loss and len(test)):
+            return self._one_by_one(parameters, owns)
         if not in_memory or training.task.loss is own_loss or not self._returns_one_tensor:
             return self._one_by_one(parameters, owns)
         held = [each.positions for each in owns if each.how == "held out"]
@@ -195,12 +197,13 @@ class ClientEvaluator:
         """Evaluate a model on some samples; None if there are none."""
         if not len(positions):
             return None
-        training = self._training
+        training, name = self._training, self.name if self.rises else LOSS
+        if training.own_code is not None and not training.task.has_loss:
+            return training.own_code.evaluate(parameters, data, positions)[name]
         parts = positions.split(min(_READ, training.evaluation_batch))
         batches = (batch for part in parts for batch in data.take_for_evaluation(part))
         training.gradient.adopt(parameters)
         pieces = outputs_on(training.gradient.objective, ((x, y.cpu()) for x, y in batches), parameters.device)
-        name = self.name if self.rises else LOSS
         values, problems = measure_pieces({name: self._measure}, pieces, data)
         if problems:
             raise TaskError(f"the evaluation on a client's test data failed: {problems[name]}")

@@ -181,6 +181,7 @@ class LocalWork:
             takes its samples as well.
         rounds_before: a script's scheduler begins where it is after so many times all steps of the epochs.
         scheduler_steps: the scheduler's step for each local step, in place of those that follow `rounds_before`.
+        state: what the user's own training function has kept from the client's last round.
     """
 
     start: Tensor
@@ -199,6 +200,7 @@ class LocalWork:
     smallest_batch: int = 1
     rounds_before: int = 0
     scheduler_steps: Sequence[int] | None = None
+    state: Tree = field(default_factory=dict)
 
     def _sizes_of(self, samples: int) -> list[int]:
         """Return the sizes of an epoch's batches."""
@@ -298,12 +300,14 @@ class Trained:
         loss: mean over the steps, without the proximal term.
         steps: number of steps done.
         gradient: (d,), the mean over all samples, of work that `accumulates`; else None.
+        state: what the user's own training function keeps for the client's next round.
     """
 
     parameters: Tensor
     loss: float
     steps: int
     gradient: Tensor | None = None
+    state: Tree = field(default_factory=dict)
 
 
 Train = Callable[[Sequence[LocalWork]], Sequence[Trained | QuorateError]]

@@ -299,7 +299,7 @@ def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: b
             found.predictions.append(predictions(final, tensor))
             if keep:
                 found.outputs.append(tensor)
-            if piece[1] is not None:
+            if piece[1] is not None and final.task.has_loss:
                 yield cast("tuple[Any, Tensor]", piece)
 
     known = with_targets()

@@ -315,7 +315,7 @@ def start(
             show_once(text)
 
     size = workers if workers is not None else simulate
-    if train_data is not None and size is not None:
+    if size is not None and (train_data is not None or getattr(what, "trains_itself", False)):
         tables["workers"] = size  # some defaults depend on it
     recipe = configured(recipe_of(what, tables, show_once), seed, size, cluster_file)
     if workers is not None:

@@ -108,6 +108,13 @@ class Task:
 
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""
+    trains_itself: ClassVar[bool] = False
+    """Whether the user's code takes the local steps; see `quorate.tasks.own_training`."""
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether `loss` and `metrics` can be computed from the model's outputs, and not by the user's code only."""
+        return True
 
     if TYPE_CHECKING:  # the arguments may have more types than the attributes, to which they are converted
 

@@ -41,6 +41,7 @@ from quorate.training.unfreezing import first_steps
 
 if TYPE_CHECKING:
     from quorate.tasks.models.identity import BaseIdentity
+    from quorate.training.own_code import OwnCodeRunner
 
 _BUFFER_FACTORS = {"frozen": 0.0}  # of the changes of buffers, by the task's rule; 1 under the others
 _COPIES = 4  # of the parameters, that a worker needs besides activations: a gradient, and two for the optimizer
@@ -68,6 +69,8 @@ class Training:
     """Whether each worker can compute the gradient of the first worker's first batch, with the whole model."""
     old_rules = False
     """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
+    own_code: OwnCodeRunner | None = None
+    """What calls the user's training function, if the task has one."""
     _counted: tuple[Any, Any, Any, Normalizers] | None = None
     _mean_batch: tuple[Any, Any, float] | None = None
 
@@ -97,7 +100,13 @@ class Training:
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
         self._of_task = self.gradient  # which a simulation of times replaces
-        self.task = resolve_accuracy(note_evaluation_mode(task, objective.model), objective)
+        if task.trains_itself:  # and sets the model's mode
+            from quorate.training.own_code import OwnCodeRunner
+
+            self.own_code = OwnCodeRunner(task, self.gradient, rand)
+        else:
+            task = note_evaluation_mode(task, objective.model)
+        self.task = resolve_accuracy(task, objective)
 
     def _model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
@@ -127,7 +136,13 @@ class Training:
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that training changes."""
-        return changing_buffers(objective, self.train, self.rand.fold("buffers"), has_tokens=bool(self.task.tokens))
+        task = self.task
+        found = changing_buffers(objective, self.train, self.rand.fold("buffers"), has_tokens=bool(task.tokens))
+        if not task.trains_itself:
+            return found
+        from quorate.training.own_code import list_averaged
+
+        return found | list_averaged(objective.model, task)
 
     def _buffer_factor(self, batch: Batch) -> float:
         """Return the factor of the changes of buffers, so that their weighted mean follows the task's rule."""
@@ -339,6 +354,8 @@ class Training:
             return {}, {"test data": f"reading them failed: {describe_exception(error)}"}
 
     def _measure(self, parameters: Tensor) -> tuple[dict[str, float], dict[str, str]]:
+        if self.own_code is not None and not self.task.has_loss:
+            return self.own_code.evaluate(parameters, self.task.test), {}
         self.gradient.adopt(parameters)
         pieces = outputs_on(self.gradient.objective, self.task.test.batches(self.evaluation_batch), parameters.device)
         return measure_pieces({LOSS: self.task.loss, **self.task.metrics}, pieces, self.task.test)
@@ -354,6 +371,8 @@ class Training:
         """
         data, objective = self.task.validation, self.gradient.objective
         assert data is not None
+        if self.own_code is not None and not self.task.has_loss:
+            return self.own_code.evaluate(parameters, data)[name]
         self.gradient.adopt(parameters)
         try:
             batches = data.batches(samples_at_once(objective, data, parameters.device))

@@ -23,7 +23,8 @@ def shorter(whole: Mapping[str, Any]) -> dict[str, Any]:
             "comparison": {"clients": 0},
             "federation": {**whole.get("federation", {}), "absence": 1.0},
         }
-        program["epochs"] = min(program.get("epochs", 1), 1)
+        if "epochs" in program:
+            program["epochs"] = min(program["epochs"], 1)
     else:
         changes = {}
         if isinstance(program.pop("epochs", None), int):

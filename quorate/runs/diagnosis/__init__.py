@@ -94,6 +94,8 @@ def diagnose(
 
 def find_obstacle(evidence: Evidence) -> str | None:
     """Return why no experiment is possible on a run; None if they are."""
+    if getattr(evidence.training.task, "trains_itself", False):
+        return "experiments change settings of the training, which the task's own code has"
     if evidence.tested is None:
         return "experiments need the training data, test data and the whole model on this machine"
     plan, algorithm = evidence.recipe.plan(evidence.size), evidence.recipe.tables.get("algorithm", {}).get("name")

@@ -71,6 +71,8 @@ class Evidence:
         training = self.training
         if not isinstance(training, Training) or training.task.train.absent or training.measured_jointly:
             return None
+        if not training.task.has_loss:
+            return None
         try:
             return Tested.drawn(training) if len(training.task.test) else None
         except UnequalShapes:  # they are evaluated one by one

@@ -311,7 +311,7 @@ def _too_few(samples: int, recipe: Recipe) -> QuorateError | None:
 def _not_finite(training: Training, shard: Tensor) -> QuorateError | None:
     """Return the error that a sample with NaN or infinity causes; None if there is none, or the model can take it."""
     data = training.gradient.data
-    if not data.in_memory or first_not_finite((data.x, data.y)) is None:
+    if training.own_code is not None or not data.in_memory or first_not_finite((data.x, data.y)) is None:
         return None
     found = first_not_finite((data.x[shard], data.y[shard]))
     if found is not None:

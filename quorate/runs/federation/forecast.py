@@ -7,6 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from torch import Tensor
+
 from quorate.core.errors import QuorateError
 from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
@@ -15,6 +17,7 @@ from quorate.federated.client import client_of
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.lazy_updates import materialized
 from quorate.federated.local import LocalWork, Trained
+from quorate.federated.own_work import train_by_own_code
 from quorate.federated.private_updates import privacy_of
 from quorate.federated.rounding_monitor import ignore_rounding
 from quorate.runs.federation.simulation import exchange_of, simulator_of
@@ -81,6 +84,7 @@ class ShortFederations:
             exchange = replace(exchange, privacy=replace(privacy, settings=privacy.settings.model_copy(update=quiet)))
         self._exchange = exchange
         self._gradient = RepeatedGradient(training.gradient, training.initial())
+        self._own_update: tuple[float, Tensor] | None = None
         plan = recipe.plan(size)
         is_checked = bool(recipe.program.keywords.get("audits")) or find_proofs(exchange) is not None
         self.trains = trains or recipe.needs_bits(size) or is_checked or plan.replicated_data
@@ -104,6 +108,12 @@ class ShortFederations:
             start, steps = materialized(work.start), len(work.sizes)
             if not steps:
                 results.append(Trained(start.clone(), 0.0, 0))
+                continue
+            if (own_code := self._training.own_code) is not None:  # one real round stands for all
+                if self._own_update is None:
+                    trained = train_by_own_code(own_code, work)
+                    self._own_update = trained.loss, start - trained.parameters
+                results.append(Trained(start - self._own_update[1], self._own_update[0], steps))
                 continue
             batch = next(work.batches)
             loss, gradient = self._gradient(start, batch._replace(stream=("forward", int(batch.indices[0]))))

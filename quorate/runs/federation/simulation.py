@@ -45,13 +45,14 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         collecting_less_garbage(10_000),
     ):
         clients = rounds.clients
-        comparison = Comparison(clients, training.shards, recipe.comparison, trainer)
+        train = trainer if training.own_code is None else clients.train
+        comparison = Comparison(clients, training.shards, recipe.comparison, train)
         simulator = simulator_of(
             recipe,
             clients,
             recorder=rounds.records.recorder,
             trace=trace,
-            train=trainer,
+            train=train,
             rounds=rounds.log,
             on_accept=client_log_writer(where, recipe.record.commitments, clients),
             check_aliasing=recipe.simulator.check_aliasing,

@@ -162,6 +162,38 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
     )
 
 
+OPTIMIZER = '[optimizer]\nname = "sgd"\nlr = 0.1'
+_OF_OWN_TRAINING = ("federated", "fed_buff")  # programs whose clients can train by the task's own code
+
+
+def leaves_training_to_task(tables: Mapping[str, Any]) -> bool:
+    """Return whether the tables of a recipe are those of a federation that trains by the task's own code."""
+    is_own = ":" in str(tables["task"].get("name"))
+    return is_own and "optimizer" not in tables and tables["program"].get("name") in _OF_OWN_TRAINING
+
+
+def require_matching_task(task: Any, tables: Mapping[str, Any]) -> None:
+    """Refuse a loaded task that is trained in another way than its recipe says.
+
+    Raises:
+        RecipeError: With what to change in the recipe.
+    """
+    name, program = tables["task"]["name"], tables["program"]["name"]
+    if not (isinstance(task, Task) and task.trains_itself):
+        if leaves_training_to_task(tables):
+            raise RecipeError(f"program `{program}` needs an [optimizer]", OPTIMIZER)
+    elif program not in _OF_OWN_TRAINING:
+        raise RecipeError(
+            f"task `{name}` trains by its own code, in rounds, but `{program}` needs single gradients",
+            'name = "federated" in [program]; or call `quorate.distributed` in your own loop',
+        )
+    elif "optimizer" in tables:
+        raise RecipeError(
+            f"task `{name}` trains by its own code, which would ignore [optimizer]",
+            "leave out [optimizer]; in Python, give `optimizer=None`",
+        )
+
+
 def parties_of(task: Mapping[str, Any], folder: Path) -> Mapping[str, str] | None:
     """Return what each party of a task has, by its name; None if that is not known before the task is loaded.
 

@@ -45,6 +45,8 @@ _OF_A_TASK: dict[str, Any] = {
     "optimizer": {"name": "adam"},
 }
 """The recipe of a task that is given without one."""
+_OF_OWN_TRAINING: dict[str, Any] = {"program": {"name": "federated", "rounds": 10}}
+"""The same for a task that brings its own training code."""
 
 _GIVEN: dict[str, Any] = {}
 _NUMBERS = count(10**11 + secrets.randbelow(8 * 10**11))
@@ -91,7 +93,8 @@ def source_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], N
         return Source(whole, "recipe", Path.cwd())
     if of_model:
         return _source_of_model(what, of_model, given, log or (lambda text: None))
-    whole = merge_keywords(_OF_A_TASK, given, Path.cwd()) | {"task": {"name": named(cast("Task", what))}}
+    defaults = _OF_OWN_TRAINING if isinstance(what, Task) and what.trains_itself else _OF_A_TASK
+    whole = merge_keywords(defaults, given, Path.cwd()) | {"task": {"name": named(cast("Task", what))}}
     return Source(whole, getattr(what, "__name__", "task") if inspect.isfunction(what) else "task", Path.cwd())
 
 

@@ -192,6 +192,7 @@ class Recipe:
 
                 stack.enter_context(use_old_reading(True))
             task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
+        builders.require_matching_task(task, self.tables)
         task, stopping = self._with_validation_data(task)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
@@ -299,8 +300,11 @@ class Recipe:
     def program(self) -> Any:
         """The program with its settings filled in: (node, training, exchange) -> coroutine."""
         part = registry.find("program", self.tables["program"]["name"], self.folder)
+        table = self.tables["program"]
+        if builders.leaves_training_to_task(self.tables):
+            table = {**table, "batch": "full"}  # a call of the training function counts as one step
         given = {name: self._part(kind) for name, kind in parts_of(part).items()}
-        return registry.build("program", self.tables["program"], given, self.folder)
+        return registry.build("program", table, given, self.folder)
 
     def machines(self, stages: int) -> Any:
         """Return the machines of a pipeline with so many stages; see `quorate.programs.cuts.Pipeline`."""
@@ -308,6 +312,11 @@ class Recipe:
 
     def _part(self, kind: str) -> Any:
         """Return what a table describes that the program takes as an argument."""
+        if kind not in self.tables and builders.leaves_training_to_task(self.tables):
+            from quorate.training.lr_schedules.constant import constant
+            from quorate.training.own_code import NoOptimizer
+
+            return {"optimizer": NoOptimizer(), "learning_rate": constant}[kind]
         if kind in registry.files(builders.TABLES):
             return registry.named(builders.TABLES, kind)(self, self.tables[kind])
         return builders.part_of(kind, self.tables[kind], self.folder)
@@ -499,10 +508,9 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         if kind in whole:
             raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", f"leave out [{kind}]")
         tables.pop(kind, None)
-    if "optimizer" in used and "optimizer" not in tables:
-        raise RecipeError(
-            f"program `{tables['program']['name']}` needs an [optimizer]", '[optimizer]\nname = "sgd"\nlr = 0.1'
-        )
+    has_own_training = builders.leaves_training_to_task(tables)
+    if "optimizer" in used and "optimizer" not in tables and not has_own_training:
+        raise RecipeError(f"program `{tables['program']['name']}` needs an [optimizer]", builders.OPTIMIZER)
     written = {key: table_name(whole, key) for key in SETTINGS}
     if written["adversary"] in whole and "attack" not in tables:
         raise RecipeError(f"[{written['adversary']}] needs an [attack]", '[attack]\nname = "sign_flip"')
@@ -514,6 +522,11 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         settings["early_stopping"] = EarlyStoppingSettings(mode="auto")
     sizes.require_cluster(settings["cluster"])
     filled_in = {kind: filled(kind, table, folder) for kind, table in tables.items()}
+    if has_own_training:
+        from quorate.runs.recipe import own_training
+
+        own_training.require_possible(whole, settings)
+        filled_in = own_training.without_local_steps(filled_in)
     if "cohort" not in tables["program"] and filled_in["program"].get("cohort", 0) > workers:
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few
     recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, **settings)

@@ -14,6 +14,7 @@ from quorate.core import checkpoint
 from quorate.core.errors import RecipeError
 from quorate.core.files import typed
 from quorate.core.torchrun import under_torchrun
+from quorate.federated.client import client_of
 from quorate.federated.client_measures import asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator
 from quorate.runs.federation import description, live_table
@@ -81,6 +82,9 @@ class Federated(Replicated):
         # A server without data may not know what its clients measure.
         if recipe.early_stopping.metric is not None and not training.task.train.absent:
             asks_for_measures(recipe.early_stopping, ClientEvaluator(training).name)
+        if training.own_code is not None:
+            exchange = recipe.attacked(recipe.exchange, recipe.workers)
+            client_of(recipe.program, training, exchange, recipe.workers).require_plain_work()
         super().require_possible(recipe, training)
         check_private_training(recipe, training)
 

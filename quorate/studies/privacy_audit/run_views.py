@@ -42,6 +42,7 @@ from quorate.studies.privacy_audit.parties import SECONDS, Progress, learning_ra
 from quorate.studies.privacy_audit.parties import RunViews as RunViews
 from quorate.studies.privacy_audit.split_views import SplitRun
 from quorate.studies.privacy_audit.worker_views import PROGRAMS, replicated
+from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training
 
 UPDATE, PEER, SPLIT = "update", "another client", "split_learning"
@@ -166,6 +167,8 @@ def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews
 
 
 def _federation(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:
+    if training.own_code is not None:
+        refuse_steps("a privacy audit")
     program = recipe.program
     chosen, all_rounds = program.keywords, int(program.keywords["rounds"])
     cohort = chosen.get("cohort", chosen.get("buffer", 10))

@@ -276,6 +276,35 @@ def test_code_that_reads_data_when_it_is_imported_waits_for_the_approval_and_mee
     assert "secret" not in training.why
 
 
+OWN_TRAINING = """
+import numpy, torch, quorate
+
+def fit(model, data):
+    model.bias.data += data[0].mean()
+    return 1.0
+
+def task(data):
+    ages = numpy.loadtxt(data / "ward.csv", delimiter=",", skiprows=1, usecols=[1], ndmin=2)
+    return quorate.own_training(torch.nn.Linear(1, 1), fit, (ages, ages))
+"""
+
+
+@pytest.mark.integration
+def test_a_task_that_trains_by_its_own_code_needs_the_rule_for_code_and_meets_the_gate(ward, tmp_path):
+    (tmp_path / "own.py").write_text(OWN_TRAINING)
+    ward.place, digest = replace(ward.place, code=tmp_path), hashlib.sha256(OWN_TRAINING.encode()).hexdigest()
+    unlisted, id = ward.offer(), ward.offer()
+    for each in (unlisted, id):
+        program = '[program]\nname = "federated"\nrounds = 2\nquorum = 3\n'
+        ward.site.recipe(each).write_text(f'workers = 3\n[task]\nname = "own.py:task"\n{program}')
+    assert "`code` allows none" in ward.decide(unlisted).why
+    assert ward.decide(id, code=(digest,)).state == "accepted"
+    assert len(ward.take_part(id, rounds(1), code=(digest,))) == 1
+    assert not ward.take_part(id, rounds(1, steps=1.0), code=(digest,))  # which its code would ignore
+    assert not ward.take_part(id, rounds(1), code=(digest,), min_people=201)
+    assert "`min_people = 201`" in ward.site.load(id).why
+
+
 def test_an_approval_outlasts_a_missing_file(ward):
     id = ward.offer()
     ward.decide(id, approve="ask")

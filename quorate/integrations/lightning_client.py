@@ -1,0 +1,222 @@
+"""A LightningModule as the client of a federation: in each round, a new Trainer of Lightning fits a copy of it."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+import re
+import signal
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from importlib import import_module
+from typing import Any, Literal
+
+from torch import nn
+
+from quorate.core.errors import RecipeError
+from quorate.core.global_generators import all_seeded
+from quorate.tasks import Task
+from quorate.tasks.own_training import own_training
+
+_DEFAULTS = {
+    "accelerator": "cpu",
+    "devices": 1,
+    "logger": False,
+    "enable_checkpointing": False,
+    "enable_progress_bar": False,
+    "enable_model_summary": False,
+    "num_sanity_val_steps": 0,
+}
+_LOGGERS = ("lightning", "lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
+_IGNORED = ".*(does not have many workers|available but not used|LeafSpec|but have no `validation_step`)"
+_SEED_VARIABLES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
+_LOADERS = ("train_dataloader", "val_dataloader")
+
+
+def lightning_task(
+    model: Callable[[], nn.Module] | nn.Module,
+    train: Any = None,
+    validation: Any = None,
+    *,
+    keep_optimizer: bool = False,
+    client_metric: Literal["loss", "accuracy"] = "loss",
+    averaged: Sequence[str] = (),
+    **trainer: Any,
+) -> Task:
+    """Return a task for federations whose clients train a LightningModule.
+
+    The module's `validation_step` evaluates. What it logs is recorded without the prefix `val_`, and `acc` as
+    `accuracy`. Logs, checkpoints and progress bars of Lightning are off, unless arguments turn them on.
+
+    Args:
+        model: A class or function that builds the LightningModule, or the module itself, which is copied.
+        train: A LightningDataModule or the training DataLoader; None for the module's own `train_dataloader`.
+        validation: The validation DataLoader, if `train` is a DataLoader.
+        keep_optimizer: Whether each client keeps the state of optimizers and schedulers between rounds.
+        client_metric: The logged value by which clients compare models, and stop early.
+        averaged: Names or patterns of buffers and frozen parameters that training changes; see `own_training`.
+        trainer: Arguments of the Trainer of one round, such as `max_epochs` (by default 1) or `gradient_clip_val`.
+
+    Raises:
+        RecipeError: If the Trainer would start several processes, or validation data are given twice.
+        DataError: If the data can't be divided among clients.
+    """
+    devices = trainer.get("devices", 1)
+    is_single = devices in (1, "1") or (isinstance(devices, list) and len(devices) == 1)
+    if not is_single or trainer.get("num_nodes", 1) != 1 or trainer.get("strategy", "auto") != "auto":
+        raise RecipeError(
+            "a client trains in one process, on one device", "leave out `devices`, `num_nodes`, `strategy`"
+        )
+    datamodule = train if hasattr(train, "train_dataloader") else None
+    if train is None or datamodule is not None:
+        if validation is not None:
+            raise RecipeError("`validation` goes with a DataLoader as `train`", "return it from `val_dataloader`")
+        with all_seeded(0):  # a random split is the same in all processes
+            source = datamodule or (copy.deepcopy(model) if isinstance(model, nn.Module) else model())
+            train, validation = _read_loaders(source)
+    rounds = _Rounds(datamodule, trainer, keep_optimizer)
+    evaluate = None if validation is None else rounds.evaluate
+    return own_training(
+        model, rounds.fit, train, validation, evaluate=evaluate, client_metric=client_metric, averaged=averaged
+    )
+
+
+def _read_loaders(source: Any) -> tuple[Any, Any]:
+    """Return the loaders of a DataModule or LightningModule; None for validation data that it does not have."""
+    is_overridden = import_module(f"{_find_package(source).__name__}.utilities.model_helpers").is_overridden
+    if not is_overridden("train_dataloader", source):
+        raise RecipeError(
+            f"`{type(source).__name__}` has no `train_dataloader`", "give a DataModule or a DataLoader as `train`"
+        )
+    source.prepare_data()
+    source.setup(stage="fit")
+    found = [getattr(source, name)() if is_overridden(name, source) else None for name in _LOADERS]
+    train, validation = (each[0] if isinstance(each, list | tuple) and len(each) == 1 else each for each in found)
+    return train, None if isinstance(validation, list | tuple) and not validation else validation
+
+
+def _find_package(instance: Any) -> Any:
+    """Return `lightning.pytorch` or `pytorch_lightning`, whichever defines a base class of an object."""
+    for kind in type(instance).__mro__:
+        for name in ("lightning.pytorch", "pytorch_lightning"):
+            if kind.__module__.startswith(f"{name}.core."):
+                return import_module(name)
+    raise RecipeError(
+        f"`{type(instance).__name__}` is no class of Lightning", "for a plain module, use `quorate.own_training`"
+    )
+
+
+@dataclass
+class _Rounds:
+    """The functions that train and evaluate; each call has its own Trainer, callbacks and DataModule."""
+
+    datamodule: Any
+    options: Mapping[str, Any]
+    keep_optimizer: bool
+    warned: set[str] = field(default_factory=set)
+
+    def fit(self, model: Any, data: Any, state: dict[str, Any], test: Any) -> float | None:
+        """Fit a model for one round, and return the mean loss of its batches."""
+        losses = list[float]()
+
+        def skip_validation(trainer: Any, module: Any) -> None:
+            users = (*trainer.lr_scheduler_configs, *trainer.callbacks)
+            if not any(getattr(each, "monitor", None) for each in users) and "limit_val_batches" not in self.options:
+                trainer.limit_val_batches = 0
+
+        def load_state(trainer: Any, module: Any) -> None:
+            for part, saved in zip(_list_optimizers(trainer), state.get("optimizers", ()), strict=False):
+                part.load_state_dict(saved)
+
+        def record_loss(trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+            loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+            if loss is not None:  # Lightning has divided it
+                losses.append(float(loss.detach()) * trainer.accumulate_grad_batches)
+            elif (logged := trainer.callback_metrics.get("train_loss")) is not None:
+                losses.append(float(logged))
+
+        hooks = {"on_fit_start": skip_validation, "on_train_start": load_state, "on_train_batch_end": record_loss}
+        with self._open_trainer(model, hooks) as trainer:
+            trainer.fit(model, datamodule=self._serve(model, data, test))
+        if self.keep_optimizer:
+            state["optimizers"] = [each.state_dict() for each in _list_optimizers(trainer)]
+        return sum(losses) / len(losses) if losses else None
+
+    def evaluate(self, model: Any, data: Any) -> dict[str, float]:
+        """Return what the model's `validation_step` logs."""
+        with self._open_trainer(model, {}) as trainer:
+            results = trainer.validate(model, datamodule=self._serve(model, None, data), verbose=False)
+        logged = {name: value for each in results for name, value in each.items()}
+        short = {name: re.sub(r"^val(id|idation)?[_/]|[_/]val$", "", name) for name in logged}
+        short = {name: "accuracy" if each == "acc" else each for name, each in short.items()}
+        names = list(short.values())
+        return {short[name] if names.count(short[name]) == 1 else name: value for name, value in logged.items()}
+
+    def _serve(self, model: Any, train: Any, validation: Any) -> Any:
+        """Return a DataModule with a client's loaders, and the hooks of the user's own, whose data are set up."""
+        served = _find_package(model).LightningDataModule() if self.datamodule is None else copy.copy(self.datamodule)
+        served.prepare_data = served.setup = served.teardown = lambda *_, **__: None
+        served.train_dataloader = lambda: train
+        served.val_dataloader = lambda: [] if validation is None else validation
+        return served
+
+    @contextmanager
+    def _open_trainer(self, model: Any, hooks: Mapping[str, Any]) -> Iterator[Any]:
+        lightning = _find_package(model)
+        epochs = {} if "max_steps" in self.options else {"max_epochs": 1}
+        options: dict[str, Any] = _DEFAULTS | epochs | copy.deepcopy(dict(self.options))
+        options["callbacks"] = [*_as_list(options.get("callbacks")), lightning.callbacks.LambdaCallback(**hooks)]
+        # Without it, Lightning would join the other tasks of a SLURM or MPI job.
+        alone = import_module(f"{lightning.__name__}.plugins.environments").LightningEnvironment()
+        options["plugins"] = [*_as_list(options.get("plugins")), alone]
+        with self._quietly(), _without_global_seed():
+            trainer = lightning.Trainer(**options)
+            trainer._signal_connector.register_signal_handlers = lambda: None  # Quorate's own stop the run
+            interrupt = signal.getsignal(signal.SIGINT)
+            try:
+                yield trainer
+            except SystemExit as error:  # Lightning answers Ctrl-C by ignoring further ones, and exits
+                if not isinstance(error.__context__, KeyboardInterrupt):
+                    raise
+                if interrupt is not None and threading.current_thread() is threading.main_thread():
+                    signal.signal(signal.SIGINT, interrupt)
+                raise error.__context__ from None
+
+    @contextmanager
+    def _quietly(self) -> Iterator[None]:
+        """Hide Lightning's information and its advice on speed, and show other warnings once, not in each round."""
+        with ExitStack() as stack:
+            for logger in map(logging.getLogger, _LOGGERS):
+                stack.callback(logger.setLevel, logger.level)
+                logger.setLevel(max(logger.getEffectiveLevel(), logging.WARNING))
+            caught = stack.enter_context(warnings.catch_warnings(record=True))
+            warnings.simplefilter("always")
+            warnings.filterwarnings("ignore", _IGNORED)
+            yield
+        for each in caught:
+            if (text := str(each.message)) not in self.warned:
+                self.warned.add(text)
+                warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
+
+
+@contextmanager
+def _without_global_seed() -> Iterator[None]:
+    """Hide the seed of `seed_everything`, to which a Trainer may go back: all rounds would shuffle alike."""
+    before = {name: os.environ.pop(name) for name in _SEED_VARIABLES if name in os.environ}
+    try:
+        yield
+    finally:
+        os.environ.update(before)
+
+
+def _list_optimizers(trainer: Any) -> list[Any]:
+    """Return a Trainer's optimizers, and then its schedulers."""
+    return [*trainer.optimizers, *(each.scheduler for each in trainer.lr_scheduler_configs)]
+
+
+def _as_list(given: Any) -> list[Any]:
+    return [] if given is None else list(given) if isinstance(given, list | tuple) else [given]

@@ -1,0 +1,246 @@
+"""Runs the user's own functions that train and evaluate, as pure functions of flat parameters.
+
+Each call gets a new copy of the model, a new loader and seeded global generators. So the clients of a simulation share
+nothing, and compute what real clients do.
+"""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from numbers import Real
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from quorate.core.errors import NOT_FINITE, QuorateError, QuorateWarning, RecipeError, suggestion
+from quorate.core.global_generators import all_seeded
+from quorate.core.layout import Layout
+from quorate.core.prng import Rand
+from quorate.core.trees import Tree
+from quorate.tasks import RECORDED, Data, Task
+from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
+from quorate.training.gradient import Gradient, TaskError, describe_exception, require_finite
+from quorate.training.measurement import LOSS
+from quorate.training.optimizer import Optimizer
+from quorate.training.own_state import pack_state, unpack_state
+
+_PREFIX = "model."  # of the model's names in a layout
+_UNCHANGED = (
+    "the training function has left the model as it was; it must train the model that it receives, with an optimizer"
+    " that it builds from this model's parameters"
+)
+_NO_LOSS = "the training function returns no loss, so the run records a training loss of 0"
+
+
+@dataclass(frozen=True)
+class NoOptimizer(Optimizer):
+    """Stands in for the optimizer of a recipe that leaves the training to the task's code, and refuses any step."""
+
+    name: str = "the task's own"
+
+    def __post_init__(self) -> None:
+        """Check nothing: there are no settings."""
+
+    def build(self, parameters: Any) -> NoReturn:
+        refuse_steps()
+
+    def update(self, layout: Layout) -> NoReturn:
+        refuse_steps()
+
+
+def refuse_steps(subject: str = "this") -> NoReturn:
+    """Raise the RecipeError of something that needs Quorate's own local steps."""
+    raise RecipeError(
+        f"{subject} needs local steps that Quorate computes, but the task's own code trains the model",
+        "use a `Task` with a loss, and an [optimizer] in the recipe",
+    )
+
+
+def list_averaged(model: nn.Module, task: Task) -> set[str]:
+    """Return the names, as in a layout, of running statistics and of the tensors that match a task's `averaged`.
+
+    Raises:
+        RecipeError: If a pattern matches nothing.
+    """
+    assert isinstance(task, OwnTrainingTask)
+    statistics = {id(each) for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers(False)}
+    tensors = _name_tensors(model)
+    names = {name for name, each in tensors.items() if id(each) in statistics}
+    for pattern in task.code.averaged:
+        matches = {name for name in tensors if fnmatchcase(name, pattern) or name.startswith(f"{pattern}.")}
+        if not matches:
+            raise RecipeError(f"`averaged`: the model has no `{pattern}`", suggestion(pattern, tensors))
+        names |= matches
+    return {_PREFIX + name for name in names}
+
+
+class OwnCodeRunner:
+    """Calls the functions of a task that is trained by the user's code.
+
+    Args:
+        gradient: The holder of the model, which is only copied, and of the training data.
+        rand: The run's random stream.
+    """
+
+    def __init__(self, task: Task, gradient: Gradient, rand: Rand) -> None:
+        assert isinstance(task, OwnTrainingTask)
+        self._task, self._code, self._gradient, self._rand = task, task.code, gradient, rand
+        self._warned = set[str]()
+
+    def fit(
+        self, start: Tensor, positions: Tensor, state: Tree, client: int, round: int, seed: int
+    ) -> tuple[Tensor, float, Tree]:
+        """Train from parameters (d,) on the training samples at some positions (n,).
+
+        Returns:
+            The trained parameters (d,), the loss, and the client's new state.
+
+        Raises:
+            TaskError: If the function fails, or leaves a model that can't be sent.
+        """
+        code, test, kept = self._code, self._task.test, unpack_state(state)
+        model, names = self._copy_model(start), list_arguments(code.fit, FIT_ARGUMENTS)
+        offered: dict[str, Any] = {"round": round, "client": client, "seed": seed, "state": kept, "test": None}
+        with _calling(f"the training function failed in round {round + 1}", seed), torch.enable_grad():
+            if "test" in names and len(test):
+                offered["test"] = code.test_form.select(test, torch.arange(len(test)))
+            data = code.train_form.select(self._gradient.data, positions)
+            returned = code.fit(model, data, **{name: offered[name] for name in names})
+        loss, parameters = self._read_loss(returned, model), self._read_parameters(model)
+        if self._task.buffers.name == "frozen" and (count := self._gradient.layout.buffers):
+            parameters[-count:] = start[-count:]
+        trained = self._gradient.layout.parameters.numel
+        if torch.equal(parameters[:trained], start[:trained]):
+            self._warn(_UNCHANGED)
+        return parameters, loss, pack_state(kept)
+
+    def evaluate(self, parameters: Tensor, data: Data, positions: Tensor | None = None) -> dict[str, float]:
+        """Return what the user's `evaluate` measures of parameters (d,); its `loss` is called `test_loss`.
+
+        Args:
+            positions: (n,), the samples to use; None for all.
+
+        Raises:
+            TaskError: If there is no such function, it fails, or it returns anything but numbers.
+        """
+        code = self._code
+        if code.evaluate is None:
+            raise TaskError("the task has no way to evaluate the model", "give `evaluate=` or `loss=`")
+        model = self._copy_model(parameters).eval()
+        with _calling("the evaluation function failed", self._rand.fold("evaluation").seed >> 31):
+            chosen = code.test_form.select(data, torch.arange(len(data)) if positions is None else positions)
+            returned = code.evaluate(model, chosen)
+        values = dict[str, float]()
+        for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
+            if not isinstance(name, str) or name in RECORDED - {LOSS}:
+                raise TaskError(f"the evaluation function can't name a metric {name!r}", f'"own_{name}"')
+            values[LOSS if name == "loss" else name] = _read_number(value, f"`{name}` of the evaluation function")
+        if (needed := "accuracy" if "accuracy" in self._task.metrics else LOSS) not in values:
+            raise TaskError(
+                f"the evaluation has no `{needed.removeprefix('test_')}`, only: {', '.join(values) or 'nothing'}",
+                'return or log it; `client_metric` chooses between "loss" and "accuracy"',
+            )
+        return values
+
+    def _copy_model(self, parameters: Tensor) -> nn.Module:
+        self._gradient.adopt(parameters[:])  # a new view, since the module may hold other parameters by now
+        self._gradient.objective.resume_training()
+        model = self._gradient.objective.model
+        held = (each for part in model.modules() for each in vars(part).values() if isinstance(each, Tensor))
+        computed = {id(each): each.detach().clone() for each in held if not each.is_leaf}  # as by `weight_norm`
+        try:
+            return copy.deepcopy(model, computed)
+        except Exception as error:
+            raise TaskError(
+                f"each round needs a copy of the model, but `copy.deepcopy` failed: {describe_exception(error)}",
+                "create such objects in the training function, not in the model",
+            ) from error
+
+    def _read_loss(self, returned: Any, model: nn.Module) -> float:
+        if isinstance(returned, Mapping):
+            returned = returned.get("loss", returned.get("train_loss"))
+        if returned is None or returned is model:
+            self._warn(_NO_LOSS)
+            return 0.0
+        if isinstance(returned, nn.Module):
+            raise TaskError("the training function returns another model", "train the model that it receives, in place")
+        loss = _read_number(returned, "the loss of the training function")
+        require_finite(loss)
+        return loss
+
+    def _read_parameters(self, model: nn.Module) -> Tensor:
+        """Return the parameters (d,) of a trained copy by name: the user's code may have moved or replaced them."""
+        layout, original = self._gradient.layout, self._gradient.objective.model
+        before, after = _name_tensors(original), _name_tensors(model)
+        sent = [name.removeprefix(_PREFIX) for name, _, _ in layout.places]
+        checked = {*original.state_dict(), *dict(original.named_parameters()), *sent} & before.keys()
+        if added := ({*model.state_dict(), *dict(model.named_parameters())} & after.keys()) - before.keys():
+            _refuse_structure(f"has added `{min(added)}`")
+        for name in sorted(checked):
+            if name not in after:
+                _refuse_structure(f"has removed `{name}`")
+            if after[name].shape != before[name].shape:
+                _refuse_structure(f"has changed the shape of `{name}` to {tuple(after[name].shape)}")
+        for name in sorted(checked.difference(sent)):
+            now = after[name].detach().cpu()
+            was = before[name].detach().to(now)
+            if not torch.equal(now, was) and not torch.allclose(now, was, 0.0, 0.0, equal_nan=True):
+                raise TaskError(
+                    f"the training function has changed `{name}`, a buffer or frozen parameter that is not sent",
+                    f'to average it among the clients, give `averaged=["{name}"]` to the task',
+                )
+        pieces = [after[name].detach().reshape(-1).to("cpu", layout.dtype) for name in sent]
+        for name, piece in zip(sent, pieces, strict=True):
+            if not piece.isfinite().all():
+                raise TaskError(f"the training function has left values in `{name}` that are not finite", NOT_FINITE)
+        return torch.cat(pieces)
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            warnings.warn(QuorateWarning(text), stacklevel=2)
+
+
+@contextmanager
+def _calling(failure: str, seed: int) -> Iterator[None]:
+    """Seed the generators for the user's code, restore the process's settings afterwards, and report exceptions."""
+    settings: list[tuple[Callable[[Any], None], Any]] = [
+        (torch.set_default_dtype, torch.get_default_dtype()),
+        (torch.set_num_threads, torch.get_num_threads()),
+    ]
+    try:
+        with all_seeded(seed), torch.set_grad_enabled(torch.is_grad_enabled()):
+            yield
+    except QuorateError:
+        raise
+    except (Exception, SystemExit) as error:
+        raise TaskError(f"{failure}: {describe_exception(error)}") from error
+    finally:
+        for restore, value in settings:
+            restore(value)
+
+
+def _name_tensors(model: nn.Module) -> dict[str, Tensor]:
+    return {**dict(model.named_buffers()), **dict(model.named_parameters())}
+
+
+def _read_number(value: Any, subject: str) -> float:
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return float(value.detach())
+    if not isinstance(value, Real):
+        raise TaskError(f"{subject} must be one number, but is a `{type(value).__name__}`", "return the mean")
+    return float(value)
+
+
+def _refuse_structure(change: str) -> NoReturn:
+    raise TaskError(
+        f"the training function {change}, but the server and all clients need the same tensors",
+        "build all layers and adapters where the model is made",
+    )
