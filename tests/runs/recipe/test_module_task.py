@@ -82,6 +82,7 @@ def test_the_batch_size_of_a_loader_counts_unless_another_is_given(model, more, 
     assert said in notes[0]
 
 
+@pytest.mark.integration
 def test_mistakes_are_refused_with_what_to_type(model):
     locked = nn.Linear(4, 3)
     locked.lock, lock = threading.Lock(), threading.Lock()
