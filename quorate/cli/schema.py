@@ -17,7 +17,8 @@ def schema(out: Annotated[Path, typer.Option(help="The file to write.")] = Path(
     """Write the JSON Schema of recipes, for editors with Taplo, such as VS Code with Even Better TOML."""
     from quorate.runs.recipe.json_schema import recipe_schema
 
-    require_replaceable(out)
+    if not (out.is_file() and b'"title": "Recipe of Quorate ' in out.read_bytes()[:200]):  # an earlier schema
+        require_replaceable(out)
     write_json(out, recipe_schema(lambda text: err_console.print(text, markup=False)))
     out_console.print(f"schema: {out}", markup=False)
     out_console.print(f"begin a recipe in the same folder with the line  #:schema ./{out.name}", markup=False)

@@ -113,6 +113,13 @@ def test_mistakes_that_quorate_refuses_are_marked(validator, text):
         resolve(tables, "r", ROOT)
 
 
+def test_an_earlier_schema_is_replaced_but_no_recipe(validator, monkeypatch, tmp_path):
+    monkeypatch.setattr("quorate.runs.recipe.json_schema.recipe_schema", lambda log: validator.schema)
+    (tmp_path / "recipe.toml").write_text("seed = 1")
+    names = ["recipe.schema.json", "recipe.schema.json", "recipe.toml"]
+    assert [call(monkeypatch, "schema", "--out", tmp_path / name) for name in names] == [0, 0, 1]
+
+
 def test_infinity_is_valid_as_taplo_reads_it(validator):
     assert list_errors(validator, BASE | {"program": {"name": "parameter_server", "steps": 1, "staleness": None}}) == []
 

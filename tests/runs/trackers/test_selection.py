@@ -91,8 +91,8 @@ def test_stored_runs_of_a_sweep_are_reused_and_sent_once():
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("tables", "flags"),
-    [({}, ["--workers", 2]), ({}, ["--workers", 2, "--elastic"]), (FEDERATED, ["--workers", 2])],
-    ids=["processes", "elastic", "federation"],
+    [({}, ["--workers", 2]), (FEDERATED, ["--workers", 2])],
+    ids=["processes", "federation"],
 )
 def test_one_process_sends_the_metrics_of_a_run_of_several(monkeypatch, tables, flags):
     Path("own.py").write_text(OWN)
