@@ -1,0 +1,178 @@
+"""A Lightning strategy that trains by a Quorate program, such as local SGD or DiLoCo, instead of DDP.
+
+    trainer = lightning.Trainer(devices=2, strategy=QuorateStrategy("local_sgd", period=8))
+
+Launchers, samplers, logging and precision plugins are those of Lightning's `DDPStrategy`.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from quorate.core.errors import QuorateWarning
+from quorate.core.extras import require
+from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.runs.own_loop.distributed import distributed
+from quorate.runs.own_loop.settings import LoopSettings
+
+require("Lightning strategies", "lightning")
+
+from lightning.pytorch import Callback, Trainer  # noqa: E402
+from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
+
+
+class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
+    """Trains a `LightningModule` by a Quorate program on all processes of the trainer.
+
+    Validation, checkpoints and everything from `on_train_end` on see the average of the workers' models. Validation and
+    checkpoints do not change the course of training. A checkpoint holds the state of all workers, so that
+    `trainer.fit(ckpt_path=...)` resumes exactly, also in the middle of a period.
+
+    Args:
+        program: The name of a program in recipes, or a function like one.
+        codec: The codec, as `quorate.distributed` takes it; None for no compression.
+        timeout: The time after which a collective fails if a process has not joined it, in seconds or as a `timedelta`.
+        start_method: Lightning's way to start processes: "popen", "spawn", "fork" or "forkserver".
+        process_group_backend: The backend of `torch.distributed`; None for the default of the accelerator.
+        cluster_environment: Lightning's description of the cluster; None to detect it.
+        settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
+
+    Raises:
+        QuorateError: If the program, the codec or a setting is wrong.
+    """
+
+    strategy_name = "quorate"
+
+    def __init__(
+        self,
+        program: str | Callable[..., Any] = "synchronous_sgd",
+        *,
+        codec: Any = None,
+        timeout: float | timedelta = 1800.0,
+        start_method: str = "popen",
+        process_group_backend: str | None = None,
+        cluster_environment: Any = None,
+        **settings: Any,
+    ) -> None:
+        LoopSettings(program, codec, settings)  # refuses wrong settings before processes are started
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        super().__init__(
+            cluster_environment=cluster_environment,
+            process_group_backend=process_group_backend,
+            timeout=timedelta(seconds=seconds),
+            start_method=start_method,
+        )
+        self._distributed = partial(distributed, program=program, codec=codec, timeout=seconds, **settings)
+        self.loop: DistributedLoop | None = None
+        """The loop of `quorate.distributed` during training, and None at other times."""
+        self._training = ExitStack()
+        self._validation: ExitStack | None = None
+        self._has_trained = False
+
+    @classmethod
+    def register_strategies(cls, strategy_registry: Any) -> None:
+        """Register no names: those of the base class must keep meaning DDP."""
+
+    def configure_ddp(self) -> None:
+        """Leave the model unwrapped, since the program does all communication."""
+
+    def setup(self, trainer: Trainer) -> None:
+        """Set up as DDP does, and attach to the trainer's callbacks and checkpoints."""
+        super().setup(trainer)
+        trainer.callbacks = [_EarlyHooks(), *(each for each in trainer.callbacks if not isinstance(each, _EarlyHooks))]
+        # No hook of a strategy encloses both the collection of a checkpoint and the user's `on_save_checkpoint`.
+        if getattr(trainer.save_checkpoint, "func", None) != self._save_complete_checkpoint:
+            trainer.save_checkpoint = partial(self._save_complete_checkpoint, trainer, trainer.save_checkpoint)
+
+    def on_train_start(self) -> None:
+        """Start the program. Lightning has restored the model and the optimizers by now."""
+        if self.optimizers:
+            self.loop = self._training.enter_context(self._distributed(self.lightning_module, self.optimizers))
+            self._has_trained = True
+
+    def on_train_end(self) -> None:
+        """End the program, which leaves the same model on all workers."""
+        self.loop = None
+        self._training.close()
+
+    def on_validation_start(self) -> None:
+        """Load the workers' average into the model."""
+        if self.loop is not None and self._validation is None:
+            self._validation = ExitStack()
+            with _without_inference_mode():
+                self._validation.enter_context(self.loop.averaged())
+
+    def on_validation_end(self) -> None:
+        """Give the model this worker's own parameters again."""
+        validation, self._validation = self._validation, None
+        if validation is not None:
+            with _without_inference_mode():
+                validation.close()
+
+    def on_exception(self, exception: BaseException) -> None:
+        """End the program without communication, since the other workers may not have failed."""
+        self.on_validation_end()
+        self.loop, self._has_trained = None, False
+        self._training.__exit__(type(exception), exception, exception.__traceback__)
+
+    def teardown(self) -> None:
+        """End the program if training was left early, as Lightning's tuner does, and tear down as DDP does."""
+        self.on_validation_end()
+        self.on_train_end()
+        super().teardown()
+
+    def _save_complete_checkpoint(self, trainer: Trainer, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run `Trainer.save_checkpoint` on the averaged model and the state of all workers."""
+        with ExitStack() as stack:
+            stack.enter_context(_without_inference_mode())
+            if trainer.interrupted:
+                warnings.warn(
+                    "training was interrupted, so the checkpoint holds the model and optimizer of rank 0 only, not the "
+                    "workers' average; resume from a regular checkpoint to repeat the run exactly",
+                    QuorateWarning,
+                    stacklevel=2,
+                )
+            elif self.loop is not None:
+                stack.enter_context(self.loop.checkpoint())
+            elif self._has_trained and dist.is_initialized():
+                stack.enter_context(self._checkpoint_after_training())
+            save(*args, **kwargs)
+
+    @contextmanager
+    def _checkpoint_after_training(self) -> Iterator[None]:
+        """Collect the workers' optimizer states, which differ although their models are equal."""
+        module, device = self.lightning_module, self.lightning_module.device
+        module.to(self.root_device)  # Lightning moves the model to the CPU after `fit`
+        try:
+            with self._distributed(module, self.optimizers) as loop:
+                assert loop is not None
+                with loop.checkpoint():
+                    yield
+        finally:
+            module.to(device)
+
+
+class _EarlyHooks(Callback):  # type: ignore[misc]
+    """The trainer's first callback. Lightning calls a strategy's hooks last, too late for the user's hooks."""
+
+    def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+        trainer.strategy.on_validation_start()
+
+    def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
+        if trainer.strategy.loop is not None:
+            trainer.strategy.loop.synchronize()
+
+
+@contextmanager
+def _without_inference_mode() -> Iterator[None]:
+    """Leave the inference mode of Lightning's validation on GPUs, whose tensors training could not update."""
+    with torch.inference_mode(False), torch.no_grad():
+        yield

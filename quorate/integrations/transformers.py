@@ -1,0 +1,188 @@
+"""Training by a Quorate program, such as local SGD or DiLoCo, in transformers' `Trainer` and its subclasses in TRL.
+
+trainer = Trainer(model, arguments, train_dataset=data)
+distribute(trainer, "diloco", period=8)
+trainer.train()
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial, wraps
+from typing import Any, TypeVar
+
+from quorate.core.errors import QuorateError
+from quorate.core.extras import require
+from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.runs.own_loop.distributed import distributed
+from quorate.runs.own_loop.settings import LoopSettings
+
+require("Integrations with `Trainer`", "transformers")
+
+from transformers import Trainer, TrainerCallback  # noqa: E402
+
+_Trainer = TypeVar("_Trainer", bound=Trainer)
+_UNSUPPORTED_OPTIMIZERS = {
+    "lomo": "updates the parameters during the backward pass",
+    "layerwise": "updates the parameters during the backward pass",
+    "schedule_free": "replaces the parameters for evaluation",
+}
+"""Parts of names in `TrainingArguments.optim`, each with the reason why it is refused."""
+
+
+def distribute(
+    trainer: _Trainer, program: str | Callable[..., Any] = "synchronous_sgd", *, codec: Any = None, **settings: Any
+) -> _Trainer:
+    """Make `trainer.train()` train by a Quorate program instead of DDP. A single process trains as before.
+
+    Evaluation, checkpoints and everything after training see the average of the workers' models. Evaluation and
+    checkpoints do not change the course of training. A checkpoint holds the state of all workers, so that
+    `trainer.train(resume_from_checkpoint=...)` resumes exactly, also in the middle of a period.
+
+    Args:
+        trainer: A `transformers.Trainer`, or an instance of a subclass such as TRL's `SFTTrainer`. It is changed in
+            place. A second call replaces the program of the first.
+        program: The name of a program in recipes, or a function like one.
+        codec: The codec, as `quorate.distributed` takes it; None for no compression.
+        settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
+
+    Returns:
+        The trainer.
+
+    Raises:
+        QuorateError: If the program, the codec or a setting is wrong. If the trainer divides the model (DeepSpeed,
+            FSDP, tensor parallelism), ignores the other processes, or has an unsupported optimizer or checkpoint mode.
+    """
+    _require_supported(trainer)
+    LoopSettings(program, codec, settings)  # refuses wrong settings here, not in `train`
+    timeout = float(trainer.args.ddp_timeout)
+    _attach(trainer).start = partial(distributed, program=program, codec=codec, timeout=timeout, **settings)
+    return trainer
+
+
+def _require_supported(trainer: Trainer) -> None:
+    if not isinstance(trainer, Trainer):
+        raise QuorateError(
+            f"`distribute` takes a `transformers.Trainer`; got {type(trainer).__name__}",
+            "for a loop of your own, use `with quorate.distributed(model, optimizer, ...):`",
+        )
+    args, accelerator = trainer.args, trainer.accelerator
+    kind = accelerator.distributed_type.value
+    parallelism = accelerator.parallelism_config
+    dividing = {
+        "DeepSpeed": trainer.is_deepspeed_enabled,
+        "FSDP": trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled,
+        "a model that is sharded at loading": getattr(trainer, "is_distributed_loading_by_transformers", False),
+        "`parallelism_config`": parallelism is not None and parallelism.total_size > parallelism.dp_replicate_size,
+        f"the distributed type {kind}": kind not in ("NO", "MULTI_CPU", "MULTI_GPU"),
+    }
+    for name, is_used in dividing.items():
+        if is_used:
+            raise QuorateError(
+                f"`distribute` replaces DDP on CPUs and GPUs, but this trainer uses {name}",
+                "remove it from the training arguments and from the configuration of `accelerate launch`",
+            )
+    if args.world_size == 1 and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        raise QuorateError(
+            f"{os.environ['WORLD_SIZE']} processes were started, but the trainer does not divide the data among them",
+            "on CPUs, give `use_cpu=True` in the training arguments",
+        )
+    optimizer = getattr(args.optim, "value", args.optim)
+    for part, reason in _UNSUPPORTED_OPTIMIZERS.items():
+        if part in optimizer:
+            raise QuorateError(
+                f'`optim="{optimizer}"` {reason}, which `distribute` does not support', 'optim="adamw_torch"'
+            )
+    if getattr(args, "enable_jit_checkpoint", False):
+        raise QuorateError(
+            "with `enable_jit_checkpoint`, each worker saves when it receives a signal, but all must save in one step",
+            "use `save_steps` instead",
+        )
+
+
+def _attach(trainer: Trainer) -> QuorateCallback:
+    """Return the trainer's `QuorateCallback`, which is added and connected at the first call."""
+    for each in trainer.callback_handler.callbacks:
+        if isinstance(each, QuorateCallback):
+            return each
+    callback = QuorateCallback(trainer)
+    trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
+    # Trainer has events after evaluating, saving and loading, but none before them, and none for exceptions.
+    contexts: dict[str, Callable[[], AbstractContextManager[Any]]] = {
+        "train": callback.training,
+        "evaluate": callback.averaged,
+        "predict": callback.averaged,
+        "save_model": callback.averaged,
+        "_maybe_log_save_evaluate": callback.averaged_if_due,
+        "_save_checkpoint": callback.checkpoint,
+        "_load_best_model": callback.finished,
+    }
+    for name, context in contexts.items():
+        setattr(trainer, name, _run_within(context, getattr(trainer, name)))
+    return callback
+
+
+def _run_within(context: Callable[[], AbstractContextManager[Any]], method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        with context():
+            return method(*args, **kwargs)
+
+    return wrapper
+
+
+class QuorateCallback(TrainerCallback):  # type: ignore[misc]
+    """Runs `quorate.distributed` from the beginning of a trainer's training to its end. `distribute` adds it."""
+
+    start: Callable[..., AbstractContextManager[DistributedLoop | None]]
+    """`quorate.distributed` with the program and its settings bound."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer, self._stack = trainer, ExitStack()
+        self.loop: DistributedLoop | None = None
+        """The loop of `quorate.distributed` during training on several processes, and None at other times."""
+
+    def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+        """Start the program. The trainer has restored the model and the optimizer by now."""
+        self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
+        self.loop = self._stack.enter_context(self.start(self._trainer.model_wrapped, self._trainer.optimizer))
+
+    def on_train_end(self, *args: Any, **kwargs: Any) -> None:
+        """End the program, which leaves the same model on all workers."""
+        self.loop = None
+        self._stack.close()
+
+    def _abort(self, error: BaseException) -> None:
+        """End the program without communication, since the other workers may not have failed."""
+        self.loop = None
+        self._stack.__exit__(type(error), error, error.__traceback__)
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Return a context that ends the program if training fails."""
+        try:
+            yield
+        except BaseException as error:
+            self._abort(error)
+            raise
+
+    @contextmanager
+    def finished(self) -> Iterator[None]:
+        """Return a context that ends the program first, so that the last average does not replace loaded weights."""
+        self.on_train_end()
+        yield
+
+    def averaged(self) -> AbstractContextManager[Any]:
+        """Return a context in which the model is the workers' average."""
+        return nullcontext() if self.loop is None else self.loop.averaged()
+
+    def averaged_if_due(self) -> AbstractContextManager[Any]:
+        """Return a context that averages once for an evaluation, a checkpoint and their callbacks, if any is due."""
+        control = self._trainer.control
+        return self.averaged() if control.should_evaluate or control.should_save else nullcontext()
+
+    def checkpoint(self) -> AbstractContextManager[Any]:
+        """Return a context in which the model is the average and the optimizer has all states, if it is saved."""
+        return self.averaged() if self.loop is None or self._trainer.args.save_only_model else self.loop.checkpoint()

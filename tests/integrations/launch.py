@@ -1,0 +1,140 @@
+"""Many cases in one launch of two processes, since importing a framework takes seconds.
+
+A module of cases has functions `case_NAME(folder)`, which both ranks call, and ends with `run_cases(globals())`.
+To run some cases alone: `python -m tests.integrations.lightning_cases FOLDER NAME ...`.
+"""
+
+from __future__ import annotations
+
+import ast
+import gc
+import multiprocessing
+import os
+import socket
+import subprocess
+import sys
+import traceback
+import warnings
+from collections.abc import Callable, Sequence
+from multiprocessing.connection import wait
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from quorate.core.errors import QuorateWarning
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples" / "frameworks"
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
+_DILOCO = '"diloco", period=8'
+
+
+def list_cases(module: str) -> list[str]:
+    """Return the names of a module's cases, without importing it."""
+    tree = ast.parse(Path(__file__).with_name(f"{module}.py").read_text())
+    names = [each.name for each in tree.body if isinstance(each, ast.FunctionDef)]
+    return [name.removeprefix("case_") for name in names if name.startswith("case_")]
+
+
+def require_cases_pass(module: str, folder: Path, prefix: Sequence[str] = (), **variables: str) -> None:
+    """Run all cases of a module, and fail with the traceback of each that has not passed on both ranks.
+
+    Args:
+        prefix: The words before the command.
+        variables: Additional environment variables.
+    """
+    command = [*prefix, sys.executable, "-m", f"tests.integrations.{module}", str(folder)]
+    environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"} | variables
+    with (folder / "output.txt").open("w") as output:
+        subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, timeout=280, check=False)
+    failures = []
+    for name in list_cases(module):
+        outcomes = [path.read_text() for path in sorted(folder.glob(f"{name}.rank-*"))]
+        if outcomes != ["passed"] * 2:
+            failures += [f"case_{name}:", *(outcomes or [(folder / "output.txt").read_text()[-1000:]])]
+    if failures:
+        pytest.fail("\n".join(failures), pytrace=False)
+
+
+def run_cases(namespace: dict[str, Any]) -> None:
+    """Run the cases in two copies of this process. After a failure, new copies go on with the next case."""
+    folder = Path(sys.argv[1])
+    names = sys.argv[2:] or [name.removeprefix("case_") for name in namespace if name.startswith("case_")]
+    torch.optim.SGD([torch.zeros(1)])  # imports much of torch, once for both ranks
+    gc.freeze()  # the ranks' garbage collections would copy all memory
+    context = multiprocessing.get_context("fork")
+    while left := {name: namespace[f"case_{name}"] for name in names if not any(folder.glob(f"{name}.rank-*"))}:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port = probe.getsockname()[1]
+        ranks = [context.Process(target=_run_rank, args=(left, folder, rank, port)) for rank in range(2)]
+        for each in ranks:
+            each.start()
+        ended = wait([each.sentinel for each in ranks])
+        first, other = ranks if ranks[0].sentinel in ended else ranks[::-1]
+        first.join()
+        other.join(2 if first.exitcode else None)
+        other.kill()
+
+
+def _run_rank(cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, port: int) -> None:
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="cases")
+    warnings.simplefilter("ignore")
+    warnings.simplefilter("error", QuorateWarning)
+    for name, case in cases.items():
+        outcome = folder / f"{name}.rank-{rank}"
+        outcome.write_text("did not end")
+        try:
+            case(folder / name)
+        except BaseException:
+            outcome.write_text(traceback.format_exc())
+            os._exit(1)
+        outcome.write_text("passed")
+        if dist.is_initialized():
+            dist.barrier()
+
+
+def without_quorate(source: str) -> str:
+    """Return an example as a script for DDP: without the lines that name Quorate, and without their indentation."""
+    lines, depth = [], None
+    for line in source.splitlines():
+        indentation = len(line) - len(line.lstrip())
+        if line.strip() and depth is not None and indentation <= depth:
+            depth = None
+        if not line.endswith("  # Quorate"):
+            lines.append(line if depth is None else line[4:])
+        elif line.lstrip().startswith("with "):
+            depth = indentation
+    return "\n".join(lines)
+
+
+def load_example(name: str, program: str | None = _DILOCO) -> Any:
+    """Return an example as a module, with the given arguments of Quorate instead of its own; with DDP for None."""
+    source = (EXAMPLES / f"{name}.py").read_text()
+    assert source.count(_DILOCO) == 1
+    module = ModuleType(name)
+    exec(without_quorate(source) if program is None else source.replace(_DILOCO, program), vars(module))
+    return module
+
+
+def flatten(model: torch.nn.Module) -> torch.Tensor:
+    return torch.cat([each.detach().float().reshape(-1) for each in model.parameters()])
+
+
+def gather(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the tensors of both ranks, stacked."""
+    both = [torch.empty_like(tensor) for _ in range(2)]
+    dist.all_gather(both, tensor)
+    return torch.stack(both)
+
+
+def is_same_on_both(model: torch.nn.Module) -> bool:
+    return torch.equal(*gather(flatten(model)))
+
+
+def assert_close(first: torch.nn.Module, second: torch.nn.Module, tolerance: float = 0.0) -> None:
+    torch.testing.assert_close(flatten(first), flatten(second), rtol=0, atol=tolerance)
