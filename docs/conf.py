@@ -20,6 +20,7 @@ NAVIGATION = {
         "comparing",
         "recipes",
         "machines",
+        "frameworks",
         "tools",
         "troubleshooting",
         "limits",
