@@ -24,6 +24,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         "two_sites",
         "slow_links",
         "overlap",
+        "frameworks",
         "hot_path",
         "selection",
         "wire",
