@@ -24,6 +24,8 @@ def test_the_example_notebook_equals_a_plain_loop_and_shows_its_results(tmp_path
         monkeypatch.setenv(name, str(tmp_path / name))
     notebook = nbformat.read(EXAMPLE, as_version=4)
     assert not any(cell.get("outputs") for cell in notebook.cells)
+    for cell in notebook.cells:  # each process imports torch; `test_handover.py` has two workers
+        cell.source = cell.source.replace("workers=2", "workers=1")
     check = "losses, nn.functional.cross_entropy(plain(test_data[0]), test_data[1]).item()"
     notebook.cells.append(nbformat.v4.new_code_cell(check))
     with tempfile.TemporaryDirectory() as sockets:  # their paths must be short
