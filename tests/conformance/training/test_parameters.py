@@ -15,7 +15,7 @@ from torch import nn
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.runs.forecast import summary
-from quorate.runs.run import recipe_of
+from quorate.runs.recipe.given import recipe_of
 from tests.conformance.training import parameter_models as models
 from tests.forked import as_torchrun
 
