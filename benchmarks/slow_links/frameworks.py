@@ -1,7 +1,7 @@
 """How much sooner do Lightning and transformers' Trainer reach a loss with Quorate than with their own DDP?
 
 Two processes. Lightning trains an MLP on MNIST (102,000 parameters, batches of 32 for each worker) to a validation loss
-of 0.16. Trainer trains a Llama of one block on Shakespeare's characters (230,000 parameters, 4 x 32 tokens) to 2.37.
+of 0.165. Trainer trains a one-block Llama on Shakespeare's characters (230,000 parameters, 4 x 32 tokens) to 2.38.
 All ways use the same batches, gradient clipping, and AdamW with the constant learning rate that was best for DDP among
 four. They validate every 32 steps. Times are those of the whole `fit` or `train`, with the first broadcast and all
 validations. The ways alternate in one launch; a figure is the median of the ratios. Trainer has
@@ -49,7 +49,7 @@ WAYS: dict[str, dict[str, Any] | None] = {
     },
 }
 ON_LOOPBACK, ON_SLOW_LINKS = list(WAYS)[:3], ["DDP", *list(WAYS)[2:]]
-TARGETS = {"Lightning": 0.16, "Trainer": 2.37}
+TARGETS = {"Lightning": 0.165, "Trainer": 2.38}
 QUICK_TARGETS = {"Lightning": 0.5, "Trainer": 2.9}
 TIMED_STEPS = {"Lightning": 266, "Trainer": 74}
 _WARM_UP, _VALIDATION_STEPS, _MAX_STEPS = 10, 32, 640

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -70,7 +70,9 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             timeout=timedelta(seconds=seconds),
             start_method=start_method,
         )
-        self._distributed = partial(distributed, program=program, codec=codec, timeout=seconds, **settings)
+        self._distributed: Callable[..., AbstractContextManager[DistributedLoop | None]] = partial(
+            distributed, program=program, codec=codec, timeout=seconds, **settings
+        )
         self.loop: DistributedLoop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
         self._training = ExitStack()
