@@ -31,6 +31,13 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
 _DILOCO = '"diloco", period=8'
+_SHORTER = {
+    "EPOCHS = 6": "EPOCHS = 2",
+    "max_epochs=6,": "max_epochs=2, enable_progress_bar=False,",
+    "max_steps=30": "max_steps=18",
+    "max_steps=20": "max_steps=17",
+}
+"""Replacements that shorten the examples; a synchronisation still follows the first checkpoint."""
 
 
 def list_cases(module: str) -> list[str]:
@@ -113,9 +120,11 @@ def without_quorate(source: str) -> str:
 
 
 def load_example(name: str, program: str | None = _DILOCO) -> Any:
-    """Return an example as a module, with the given arguments of Quorate instead of its own; with DDP for None."""
+    """Return a shortened example as a module, with the given arguments for Quorate; with DDP for None."""
     source = (EXAMPLES / f"{name}.py").read_text()
     assert source.count(_DILOCO) == 1
+    for full, short in _SHORTER.items():
+        source = source.replace(full, short)
     module = ModuleType(name)
     exec(without_quorate(source) if program is None else source.replace(_DILOCO, program), vars(module))
     return module

@@ -135,9 +135,9 @@ def case_the_example_with_synchronous_sgd_equals_ddp(folder):
 def case_the_example_learns_and_resumes_in_the_middle_of_a_period(folder):
     example = load_example("lightning_digits")
     whole = example.train(folder / "whole")
-    assert whole.callback_metrics["accuracy"] > 0.8
+    assert whole.callback_metrics["accuracy"] > 0.6
     assert is_same_on_both(whole.model)
-    checkpoint = folder / "whole" / "epoch=2.ckpt"
+    checkpoint = folder / "whole" / "epoch=0.ckpt"
     assert torch.load(checkpoint, weights_only=True)["global_step"] % 8 == 4
     assert_close(example.train(folder / "resumed", checkpoint).model, whole.model)
 

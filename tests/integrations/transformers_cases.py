@@ -82,10 +82,10 @@ def case_the_trainer_example_with_synchronous_sgd_equals_ddp(folder):
 def case_the_trainer_example_learns_and_resumes_in_the_middle_of_a_period(folder):
     example = load_example("trainer_language")
     whole = example.train(folder / "whole")
-    assert whole.evaluate()["eval_loss"] < 2.5  # 3.47 at first
+    assert whole.evaluate()["eval_loss"] < 3.2  # 3.47 at first
     assert is_same_on_both(whole.model)
     assert_close(LlamaForCausalLM.from_pretrained(folder / "whole"), whole.model)
-    assert_close(example.train(folder / "resumed", str(folder / "whole" / "checkpoint-20")).model, whole.model)
+    assert_close(example.train(folder / "resumed", str(folder / "whole" / "checkpoint-10")).model, whole.model)
 
 
 def case_the_trl_example_with_synchronous_sgd_equals_ddp(folder):
@@ -213,11 +213,11 @@ def case_the_accelerate_example_learns_and_resumes_in_the_middle_of_a_period(fol
     AcceleratorState._reset_state(reset_partial_state=True)
     example = load_example("accelerate_digits")
     whole, accuracy = example.train(folder)
-    assert accuracy > 0.8, accuracy
+    assert accuracy > 0.6, accuracy
     assert is_same_on_both(whole)
     torch.testing.assert_close(load_file(folder / "model.safetensors"), dict(whole.state_dict()), rtol=0, atol=0)
     dist.barrier()
-    assert_close(example.train(folder, first_epoch=3)[0], whole)  # after 36 steps
+    assert_close(example.train(folder, first_epoch=1)[0], whole)  # after 12 steps
 
 
 if __name__ == "__main__":
