@@ -144,3 +144,8 @@ def test_without_other_processes_a_loader_stays_as_it_is():
 @pytest.mark.processes
 def test_a_loop_is_a_good_guest_in_a_script_with_its_own_process_group(tmp_path):
     assert as_torchrun("tests.runs.own_loop.guest_program", 2, tmp_path).count("passed") == 2
+
+
+@pytest.mark.processes
+def test_two_sites_with_fsdp2_train_as_two_unsharded_workers(tmp_path):
+    assert as_torchrun("tests.runs.own_loop.sharded_program", 4, tmp_path).count("passed") == 4
