@@ -40,6 +40,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         "pipeline_speed",
         "pipelines",
         "sharded_memory",
+        "sharded_sites",
         "placement",
         "serving",
         "language_machines",

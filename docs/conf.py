@@ -21,6 +21,7 @@ NAVIGATION = {
         "recipes",
         "machines",
         "frameworks",
+        "own-loop",
         "tools",
         "troubleshooting",
         "limits",

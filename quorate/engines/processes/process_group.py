@@ -36,6 +36,8 @@ from quorate.engines.processes.node import ProcessNode
 
 _ANYWHERE = "192.0.2.1"  # reserved for documentation; nothing is sent to it
 _POLL = 0.02  # seconds between two reads of the store
+_hosted: dict[int, Store] = {}
+"""The stores that this process serves, by port. They stay, because other ranks may connect again at any time."""
 
 
 def torchrun_store(timeout: float) -> tuple[Store, Store]:
@@ -52,7 +54,10 @@ def torchrun_store(timeout: float) -> tuple[Store, Store]:
         is_master=hosts,
         timeout=datetime.timedelta(seconds=timeout),
         wait_for_workers=False,
+        multi_tenant=True,  # the process may have a store at this port already
     )
+    if hosts:
+        _hosted.setdefault(store.port, store)
     lasting = PrefixStore(f"quorate/{os.environ.get('TORCHELASTIC_RUN_ID', '')}", store)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     return lasting, PrefixStore(f"attempt-{_agreed_attempt(lasting, rank, size, timeout)}", lasting)

@@ -84,7 +84,9 @@ def main():
             train(model, optimizer, range(4))
             with loop.averaged(), torch.no_grad():
                 expected, _ = create()
-                nn.utils.vector_to_parameters(nn.utils.parameters_to_vector(train_with_grad(program)), expected.parameters())
+                nn.utils.vector_to_parameters(
+                    nn.utils.parameters_to_vector(train_with_grad(program)), expected.parameters()
+                )
                 torch.testing.assert_close(compute_loss(model, 99, [0]), compute_loss(expected, 99, [0]))
             train(model, optimizer, range(4, STEPS))
         torch.testing.assert_close(assemble(model), train_unsharded(program))
