@@ -48,7 +48,8 @@ class LoopCheckpoints:
         found = {loop: self._take_from_optimizer(loop) for loop in self._loops}
         for loop, saved in found.items():
             if saved is not None and not self._matches_model(saved):
-                found[loop] = self._report_unused(_OTHER_MODEL)
+                self._report_unused(_OTHER_MODEL)
+                found[loop] = None
         self._model.broadcast()
         for loop, saved in found.items():
             if saved is None:
@@ -189,7 +190,8 @@ class LoopCheckpoints:
         mismatch = "" if saved is None else saved.find_mismatch()
         present, fitting = zip(*self._everyone.gather_numbers([saved is not None, not mismatch]), strict=True)
         if any(present) and not (all(present) and all(fitting)):
-            return self._report_unused(mismatch or "not all processes have loaded it")
+            self._report_unused(mismatch or "not all processes have loaded it")
+            return None
         return saved
 
     def _matches_model(self, saved: SavedState) -> bool:

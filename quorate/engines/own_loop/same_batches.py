@@ -16,6 +16,20 @@ from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.own_loop.sharding import get_local
 
 
+class _Hook:
+    """A forward pre-hook that does nothing in copies of its model, such as a moving average's."""
+
+    def __init__(self, record: Callable[[Any], None] | None = None) -> None:
+        self._record = record
+
+    def __call__(self, _: nn.Module, args: Any, kwargs: Any) -> None:
+        if self._record is not None:
+            self._record((args, kwargs))
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return _Hook, ()
+
+
 class FirstBatch:
     """Watches a model until its first step. Its inputs are compared, and its gradients if `forward` is not called.
 
@@ -26,18 +40,19 @@ class FirstBatch:
     def __init__(self, model: nn.Module, on_ddp: Callable[[DistributedDataParallel], None]) -> None:
         self._inputs: list[int] = []
         self._handle = None
-
-        @torch.compiler.disable  # type: ignore[untyped-decorator]
-        def record(_: nn.Module, args: Any, kwargs: Any) -> None:  # no method, or copies of the model would copy it
-            if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
-                on_ddp(wrapper)
-            tensors = [each for each in tree_leaves((args, kwargs)) if type(each) is Tensor]
-            if tensors and torch.is_grad_enabled():
-                with contextlib.suppress(RuntimeError):  # tensors without values, as in `torch.vmap`
-                    self._inputs.append(compute_checksum(tensors))
-
+        self._on_ddp = on_ddp
         with contextlib.suppress(RuntimeError):  # TorchScript has no hooks
-            self._handle = model.register_forward_pre_hook(record, with_kwargs=True)
+            self._handle = model.register_forward_pre_hook(
+                _Hook(torch.compiler.disable(self._record)), with_kwargs=True
+            )
+
+    def _record(self, inputs: Any) -> None:
+        if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
+            self._on_ddp(wrapper)
+        tensors = [each for each in tree_leaves(inputs) if type(each) is Tensor]
+        if tensors and torch.is_grad_enabled():
+            with contextlib.suppress(RuntimeError):  # tensors without values, as in `torch.vmap`
+                self._inputs.append(compute_checksum(tensors))
 
     def close(self) -> None:
         """Stop watching."""

@@ -7,24 +7,33 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import QuorateWarning, RecipeError, suggestion
+from quorate.core.settings import checked
+from quorate.core.sites import Sites
 from quorate.engines.own_loop.ddp_hook import with_error_feedback
+from quorate.engines.own_loop.loop_state import RESUMABLE
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.programs import plan_of
 from quorate.runs.recipe import builders, schema
 
-IN_LOOPS = ("synchronous_sgd", "local_sgd", "diloco", "auto")
-"""The programs that error messages suggest."""
+IN_LOOPS = (
+    *("synchronous_sgd", "local_sgd", "diloco", "auto"),
+    *("hierarchical_local_sgd", "gossip", "push_sum", "easgd", "parameter_server"),
+)
+"""The programs in which each process computes one gradient after the other on the whole model, as a loop does."""
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
 _OF_LOOP = {
     "steps": "the loop decides when it ends",
     "learning_rate": "use a scheduler of `torch.optim.lr_scheduler`",
 }
+_OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False)
+"""What the plans of programs read of an optimizer; the loop brings the real one."""
 _PERIODS = ("period", "site_period")
 
 
@@ -60,30 +69,22 @@ class LoopSettings:
         else:
             parts = {name: _build_part(name, value) for name, value in settings.items() if name in schema.OF_PROGRAM}
             self.program = partial(program, **settings | parts)
-        self.require_runnable(2, only_kind=True)
+        if self._name in RESUMABLE:  # whose settings don't depend on the number of processes
+            self.require_runnable(2)
 
     def describe(self) -> dict[str, str]:
         """Return texts that must be the same on all processes, by what they describe."""
         return self._facts
 
-    def require_runnable(self, size: int, only_kind: bool = False) -> None:
-        """Refuse a program that can't run in the loops of a number of processes.
-
-        Args:
-            only_kind: Whether to refuse only what no number of processes would allow.
-        """
-        if not self._name or (only_kind and self._name not in IN_LOOPS):
-            return
-        plan = plan_of(self.program, size, exchange=self.exchange)
-        if plan.workload not in ("replicated", "chosen") or plan.trainers != size:
-            raise _refuse_program(self._name)
-
-
-def _refuse_program(name: str) -> RecipeError:
-    return RecipeError(
-        f"`{name}` can't run in your own loop, where each process trains the whole model on its own batches",
-        f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
-    )
+    def require_runnable(self, size: int) -> None:
+        """Refuse settings with which the program can't run in the loops of a number of processes."""
+        if self._name:
+            plan = plan_of(self.program, size, exchange=self.exchange)
+            if plan.trainers != size or plan.nondeterministic:
+                raise RecipeError(
+                    f"this `{self._name}` is asynchronous or has ranks that don't train, unlike a loop",
+                    "leave them at their defaults, or run it by a recipe, with `quorate.run`",
+                )
 
 
 def _describe(value: Any) -> str:
@@ -147,6 +148,8 @@ def _build_part(kind: str, value: Any) -> Any:
         if isinstance(value, bool | float) or value < 1:
             raise RecipeError(f"`{kind}` is a whole number of steps, at least 1; got {value!r}", f"{kind}=8")
         value = {"name": "every", "tau": value}
+    if kind == "sites" and isinstance(value, Mapping):
+        return checked(kind, Sites, value)
     if kind in schema.OF_LISTS:
         return _build_codec(kind, value)
     if not _is_table(value):
@@ -158,9 +161,12 @@ def _build_part(kind: str, value: Any) -> Any:
 def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     function = registry.find("program", name, Path.cwd())
     kinds, accepted = schema.parts_of(function), registry.settings(function)
-    if not {"optimizer", "steps"} <= accepted.keys() or {"mesh", "cut", "algorithm", "code"} & set(kinds.values()):
-        raise _refuse_program(name)
-    given: dict[str, Any] = {"optimizer": None, "steps": 1 << 62}
+    if name not in IN_LOOPS and name in registry.names("program"):
+        raise RecipeError(
+            f"`{name}` can't run in your own loop",
+            f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
+        )
+    given: dict[str, Any] = {"optimizer": _OPTIMIZER, "steps": 1 << 62}
     for key, kind in kinds.items():
         if key in settings:
             given[key] = _build_part(kind, settings[key])

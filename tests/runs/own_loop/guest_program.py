@@ -294,11 +294,11 @@ def auto_and_overlap_resume():
 def synchronize_averages_at_once():
     model, optimizer = create(norm=True)
     with quorate.distributed(model, optimizer, "local_sgd", period=100) as loop:
+        torch.save(copy.deepcopy(model), io.BytesIO())
         train(model, optimizer, range(3))
         expected = {name: average(each.float()) for name, each in model.state_dict().items()}
         loop.synchronize()
         torch.testing.assert_close(dict(model.state_dict()), expected, check_dtype=False)
-        copy.deepcopy(model)
         with loop.averaged(), pytest.raises(QuorateError, match="would be undone"):
             train(model, optimizer, [3])
 

@@ -59,6 +59,18 @@ def test_wrong_settings_are_refused_in_a_single_process_too(program, settings, m
         enter(program, **settings)
 
 
+@pytest.mark.parametrize("settings", [{"staleness": 2}, {"servers": 2}, {"colocated": False}])
+def test_servers_that_a_loop_can_not_be_are_refused(settings):
+    LoopSettings("parameter_server", None, {}).require_runnable(3)
+    with pytest.raises(QuorateError, match="loop"):
+        LoopSettings("parameter_server", None, settings).require_runnable(3)
+
+
+def test_sites_are_a_table():
+    found = LoopSettings("hierarchical_local_sgd", None, {"period": 4, "site_period": 1, "sites": {"ranks": [[0, 1]]}})
+    assert found.program.keywords["sites"].ranks == ((0, 1),)
+
+
 def test_settings_that_the_loop_decides_get_a_warning():
     with pytest.warns(QuorateWarning, match="`steps` has no effect"):
         assert enter(steps=100) is None
