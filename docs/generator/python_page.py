@@ -10,6 +10,10 @@ from sources import Definition, exported, find, statements, tree
 
 SECTIONS: dict[str, list[str]] = {
     "quorate": [],
+    "quorate.engines.own_loop.training_loop": ["DistributedLoop"],
+    "quorate.integrations.lightning": ["QuorateStrategy"],
+    "quorate.integrations.lightning_client": ["lightning_task"],
+    "quorate.integrations.transformers": ["distribute"],
     "quorate.tasks": ["accuracy", "accuracy_of_probabilities"],
     "quorate.core.errors": [],
     "quorate.proofs": [],
