@@ -10,7 +10,6 @@ from sources import Definition, exported, find, statements, tree
 
 SECTIONS: dict[str, list[str]] = {
     "quorate": [],
-    "quorate.engines.own_loop.training_loop": ["DistributedLoop"],
     "quorate.integrations.lightning": ["QuorateStrategy"],
     "quorate.integrations.lightning_client": ["lightning_task"],
     "quorate.integrations.transformers": ["distribute"],

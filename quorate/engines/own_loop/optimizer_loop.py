@@ -28,11 +28,13 @@ from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRe
 from quorate.engines.own_loop.sharding import get_local, is_sharded
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.training.sync_periods import stateful
 
 Program = Callable[..., Coroutine[Any, Any, Tensor]]
 
 _PREDICTABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
 """Programs that change the parameters only after an update, and only by communication. They need fewer copies."""
+_READ_INITIAL_ONCE = ("synchronous_sgd", "local_sgd", "diloco")
 
 
 def get_program_name(program: Program) -> str:
@@ -41,6 +43,13 @@ def get_program_name(program: Program) -> str:
         program = program.func
     package, _, name = getattr(program, "__module__", "").rpartition(".")
     return name if package == "quorate.programs" else ""
+
+
+def _reads_gradients(program: Program) -> bool:
+    """Return whether a program does more with a gradient than pass it to the update."""
+    if get_program_name(program) not in ("local_sgd", "diloco") or not isinstance(program, partial):
+        return True
+    return "period" not in program.keywords or bool(stateful(program.keywords["period"]).needs)
 
 
 class OptimizerLoop:
@@ -75,6 +84,7 @@ class OptimizerLoop:
         """The parameters that the program knows, by name: those that are trainable, or have been."""
         self.given_exchange, self._process, self._replicas = exchange, process, node
         self._before_exchange, self._is_predictable = before_exchange, self.name in _PREDICTABLE
+        self._reads_gradients = _reads_gradients(program)
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
@@ -118,7 +128,7 @@ class OptimizerLoop:
         device = self._parameters[0].device
         initial = torch.cat([each.reshape(-1).to(device, dtype) for each in tensors.values()])
         self.training.begin(self.layout, initial)
-        self.node = LoopNode(self._process, self._replicas, self.training, state)
+        self.node = LoopNode(self._process, self._replicas, self.training, state, self.name in _READ_INITIAL_ONCE)
         exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
         self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
         self.flat, self._views = initial, list(self.layout.views(initial).values())
@@ -208,7 +218,7 @@ class OptimizerLoop:
         self._changed.update(id(each) for each in self._parameters if each.requires_grad)
         if not self._is_predictable:
             self.store()
-        own = self._flatten_gradients()
+        own = self._flatten_gradients() if self._reads_gradients else self._flatten_statistics()
         version, self._request.result, self._is_scaled = own._version, (float("nan"), own), is_scaled
         try:
             has_communicated = self._advance()
@@ -217,12 +227,23 @@ class OptimizerLoop:
         if not (self._is_predictable and self._request.is_update):
             self._load()
         result: Tensor | None = self._request.args[1] if self._request.is_update else None
-        if has_communicated or result is not own or own._version != version:
+        if self._reads_gradients and (has_communicated or result is not own or own._version != version):
             self._replace_gradients(result)
-        if is_scaled and result is not None and not result.isfinite().all():
+        if is_scaled and result is not None and self._has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()
             self._exchanged = True
+
+    def _has_overflowed(self) -> bool:
+        gradients = (get_local(each.grad) for each in self._parameters if each.grad is not None)
+        finite = [(each.coalesce().values() if each.is_sparse else each).isfinite().all() for each in gradients]
+        return not all(finite)
+
+    def _flatten_statistics(self) -> Tensor:
+        """Return what the running statistics have lost since the program last saw them, as one vector."""
+        flat, before = self.flat, self._views[len(self._parameters) :]
+        now = self.find_statistics().values()
+        return torch.cat([flat[:0], *((old - new.to(flat)).reshape(-1) for old, new in zip(before, now, strict=True))])
 
     def _flatten_gradients(self) -> Tensor:
         """Return the gradients (d,), followed by the changes of the running statistics."""
@@ -232,9 +253,7 @@ class OptimizerLoop:
             if gradient is None:
                 missing.append(name)
             parts.append(torch.zeros_like(view) if gradient is None else get_local(gradient).to_dense())
-        before = self._views[len(self._parameters) :]
-        parts += [old - new.to(flat) for old, new in zip(before, self.find_statistics().values(), strict=True)]
-        joined = torch.cat([each.reshape(-1).to(flat) for each in parts])
+        joined = torch.cat([*(each.reshape(-1).to(flat) for each in parts), self._flatten_statistics()])
         return set_marks(self.layout, joined, [name for name in missing if name in self.layout.entries])
 
     def _replace_gradients(self, result: Tensor | None) -> None:

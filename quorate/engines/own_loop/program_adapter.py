@@ -57,9 +57,13 @@ class LoopNode:
         process: The node of all processes.
         node: The node of the processes that run the program together.
         state: The state with which the program starts; it takes its defaults for what is missing.
+        donates: Whether the program may overwrite the initial parameters, which saves a copy.
     """
 
-    def __init__(self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState) -> None:
+    def __init__(
+        self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState, donates: bool
+    ) -> None:
+        self._donates = donates
         self._process, self._node, self._training, self.state = process, node, training, state
         self._in_transit: list[Work[Any]] = []
 
@@ -92,10 +96,16 @@ class LoopNode:
             work.wait()
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
-        device, saved = self._training.initial().device, self.state
+        initial, saved = self._training.initial(), self.state
+
+        def copy(tensor: Tensor) -> Tensor:
+            if tensor is initial and self._donates:
+                self._donates = False
+                return tensor
+            return tensor.to(initial.device, copy=True)
+
         shared, own = (
-            map_tree(lambda tensor: tensor.to(device, copy=True), {**defaults, **found})
-            for defaults, found in ((shared, saved.shared), (own, saved.own))
+            map_tree(copy, {**defaults, **found}) for defaults, found in ((shared, saved.shared), (own, saved.own))
         )
         self.state = ProgramState(saved.step, shared, own)
         return saved.step, shared, own

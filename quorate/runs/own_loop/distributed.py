@@ -40,7 +40,7 @@ def distributed(
 
     A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
     seeds draw different random numbers within it, so that each shuffles the data in an order of its own. See
-    `DistributedLoop` for what a loop may do, and for checkpoints.
+    `DistributedLoop`, also named `quorate.Driven`, for what a loop may do, and for checkpoints.
 
     Args:
         model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each site.
