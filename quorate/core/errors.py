@@ -28,6 +28,9 @@ class QuorateError(Exception):
         hint: what to type instead; printed on a line of its own.
     """
 
+    public_problem: str | None = None
+    """The text that a client sends to its server in place of a problem that may quote its data."""
+
     def __init__(self, problem: str, hint: str | None = None) -> None:
         self.problem, self.hint = problem, hint
         super().__init__(problem if hint is None else f"{problem}\nhint: {hint}")

@@ -221,7 +221,9 @@ def _calling(failure: str, seed: int) -> Iterator[None]:
     except QuorateError:
         raise
     except (Exception, SystemExit) as error:
-        raise TaskError(f"{failure}: {describe_exception(error)}") from error
+        reported = TaskError(f"{failure}: {describe_exception(error)}")
+        reported.public_problem = f"{failure}: {type(error).__name__}; the client's log has the details"
+        raise reported from error
     finally:
         for restore, value in settings:
             restore(value)

@@ -17,6 +17,7 @@ from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings
 from quorate.core.trees import flatten, nest
+from quorate.runs.federation.exit_gate import OPEN_GATE
 from quorate.tasks.partitions.iid import iid
 from quorate.training.own_state import pack_state, unpack_state
 from quorate.training.training import Training
@@ -50,6 +51,13 @@ def test_adapters_and_running_statistics_are_sent_and_the_base_is_not():
     changes, _ = run_round(lambda model, data: model.norm(data[0]))
     assert [name.split(".")[-1] for name in changes] == ["weight", "running_mean", "running_var", "num_batches_tracked"]
     torch.testing.assert_close(changes["model.norm.running_mean"], 0.1 * X[[1, 3, 5]].mean(dim=0))
+
+
+def test_the_server_is_not_told_the_text_of_an_exception():
+    with pytest.raises(QuorateError, match="Jane Smith") as caught:
+        run_round(lambda model, data: float("Jane Smith"))
+    sent = OPEN_GATE.release_error(caught.value)
+    assert sent == "the training function failed in round 1: ValueError; the client's log has the details"
 
 
 def test_frozen_buffers_stay():

@@ -6,6 +6,7 @@ is the stored one, the memory after it replaces the client's memory; otherwise t
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -77,7 +78,9 @@ class FlowerClient:
             try:
                 reply = self._reply(header, tensors, store)
             except QuorateError as error:
-                return to_record(Failed(id=header.id, why=str(error)[:_REASON]))
+                if error.public_problem is not None:
+                    logging.getLogger(__name__).error("%s", error)
+                return to_record(Failed(id=header.id, why=(error.public_problem or str(error))[:_REASON]))
             return to_record(reply, store.content.read_bytes())
 
     def _reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:

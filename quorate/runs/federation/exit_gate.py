@@ -60,7 +60,7 @@ class ExitGate:
 
     def release_error(self, error: QuorateError) -> str:
         """Return what the server may learn about an error."""
-        return error.problem
+        return error.public_problem or error.problem
 
 
 OPEN_GATE = ExitGate()
