@@ -496,9 +496,11 @@ class ClientManager:
             f"; the last failures: {'; '.join(self._failures)}" if self._failures else "",
             self.settings.patience,
         )
+        have_errors = bool(self._failures) and all(": it failed: " in each for each in self._failures)
+        advice = "correct the clients' errors" if have_errors else "start clients, lower `quorum`, or raise `patience`"
         return NoClientsLeft(
             f"round {rounds + 1}: too few clients were present, or replied, for {patience:g} seconds{last}",
-            "start clients, lower `quorum`, or raise `patience`; `quorate resume` continues from the last checkpoint",
+            f"{advice}; `quorate resume` continues from the last checkpoint",
         )
 
 

@@ -129,6 +129,12 @@ def private_mean(uplink: Exchange, training: Training, clients: int) -> PrivateM
     if privacy is None or privacy.settings.clip_norm is None:
         return None
     if protects_clients(privacy) and training.layout.buffers:
+        if training.task.trains_itself:  # its code may change them in any mode of the model
+            raise RecipeError(
+                "clients would send running statistics or tensors named in `averaged`, which noise could make invalid",
+                "leave out `averaged`; in place of BatchNorm, also in evaluation mode, use torch.nn.GroupNorm or"
+                " torchvision.ops.FrozenBatchNorm2d",
+            )
         raise RecipeError(
             "the model has running statistics, such as variances, which noise could make negative",
             "use torch.nn.GroupNorm in place of BatchNorm; or keep a pretrained BatchNorm in evaluation mode",
