@@ -12,12 +12,16 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.optim.lr_scheduler import OneCycleLR
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import all_seeded
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
@@ -35,6 +39,7 @@ _LOGGERS = ("lightning", "lightning.pytorch", "lightning.fabric", "pytorch_light
 _IGNORED = ".*(does not have many workers|available but not used|LeafSpec|but have no `validation_step`)"
 _SEED_VARIABLES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 _LOADERS = ("train_dataloader", "val_dataloader")
+_LONGER = "give the scheduler the steps of all rounds, or leave out `keep_optimizer`"
 
 
 def lightning_task(
@@ -80,9 +85,22 @@ def lightning_task(
             train, validation = _read_loaders(source)
     rounds = _Rounds(datamodule, trainer, keep_optimizer)
     evaluate = None if validation is None else rounds.evaluate
+    if isinstance(model, nn.Module) and next(model.parameters(), None) is None:
+        model = partial(copy.deepcopy, model)
+    built = model if isinstance(model, nn.Module) else partial(_build_model, model)
     return own_training(
-        model, rounds.fit, train, validation, evaluate=evaluate, client_metric=client_metric, averaged=averaged
+        built, rounds.fit, train, validation, evaluate=evaluate, client_metric=client_metric, averaged=averaged
     )
+
+
+def _build_model(build: Callable[[], nn.Module]) -> nn.Module:
+    """Return a new module with its layers, which it may create in `setup` or `configure_model`."""
+    built: Any = build()
+    _find_package(built)  # refuses other modules
+    if next(built.parameters(), None) is None:
+        built.setup(stage="fit")
+        built.configure_model()
+    return cast(nn.Module, built)
 
 
 def _read_loaders(source: Any) -> tuple[Any, Any]:
@@ -122,8 +140,10 @@ class _Rounds:
     def fit(self, model: Any, data: Any, state: dict[str, Any], test: Any) -> float | None:
         """Fit a model for one round, and return the mean loss of its batches."""
         losses = list[float]()
+        received = _copy_weights(model)
 
-        def skip_validation(trainer: Any, module: Any) -> None:
+        def prepare_fit(trainer: Any, module: Any) -> None:
+            _restore_weights(module, received)
             users = (*trainer.lr_scheduler_configs, *trainer.callbacks)
             if not any(getattr(each, "monitor", None) for each in users) and "limit_val_batches" not in self.options:
                 trainer.limit_val_batches = 0
@@ -139,16 +159,20 @@ class _Rounds:
             elif (logged := trainer.callback_metrics.get("train_loss")) is not None:
                 losses.append(float(logged))
 
-        hooks = {"on_fit_start": skip_validation, "on_train_start": load_state, "on_train_batch_end": record_loss}
+        hooks = {"on_fit_start": prepare_fit, "on_train_start": load_state, "on_train_batch_end": record_loss}
         with self._open_trainer(model, hooks) as trainer:
             trainer.fit(model, datamodule=self._serve(model, data, test))
         if self.keep_optimizer:
+            if not state:
+                _check_remaining_schedule(trainer)
             state["optimizers"] = [each.state_dict() for each in _list_optimizers(trainer)]
         return sum(losses) / len(losses) if losses else None
 
     def evaluate(self, model: Any, data: Any) -> dict[str, float]:
         """Return what the model's `validation_step` logs."""
-        with self._open_trainer(model, {}) as trainer:
+        received = _copy_weights(model)
+        hooks = {"on_validation_start": lambda _, module: _restore_weights(module, received)}
+        with self._open_trainer(model, hooks) as trainer:
             results = trainer.validate(model, datamodule=self._serve(model, None, data), verbose=False)
         logged = {name: value for each in results for name, value in each.items()}
         short = {name: re.sub(r"^val(id|idation)?[_/]|[_/]val$", "", name) for name in logged}
@@ -211,6 +235,41 @@ def _without_global_seed() -> Iterator[None]:
         yield
     finally:
         os.environ.update(before)
+
+
+def _name_weights(module: nn.Module) -> dict[str, Tensor]:
+    """Return a module's parameters and running statistics by name."""
+    weights: dict[str, Tensor] = dict(module.named_parameters())
+    for prefix, part in module.named_modules():
+        if isinstance(part, _NormBase):
+            weights.update(part.named_buffers(prefix, recurse=False))
+    return weights
+
+
+def _copy_weights(module: nn.Module) -> dict[str, Tensor]:
+    """Return a copy of the weights if the module has hooks that may replace them, else nothing."""
+    base = _find_package(module).LightningModule
+    if all(getattr(type(module), name) is getattr(base, name) for name in ("setup", "configure_model")):
+        return {}
+    return {name: each.detach().clone() for name, each in _name_weights(module).items()}
+
+
+def _restore_weights(module: nn.Module, received: Mapping[str, Tensor]) -> None:
+    """Undo what `setup` and `configure_model` have done to the weights: each Trainer calls them again."""
+    with torch.no_grad():
+        for name, now in _name_weights(module).items():
+            if name in received and received[name].shape == now.shape:  # other changes are refused after the round
+                now.copy_(received[name])
+
+
+def _check_remaining_schedule(trainer: Any) -> None:
+    """Refuse, or warn of, a schedule that is to be continued, but has ended with a client's first round."""
+    for scheduler in (each.scheduler for each in trainer.lr_scheduler_configs):
+        problem = f"`keep_optimizer` continues the `{type(scheduler).__name__}`, but after one round"
+        if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps:
+            raise RecipeError(f"{problem} it has no steps left", _LONGER)
+        if not any(group["lr"] for group in scheduler.optimizer.param_groups):
+            warnings.warn(QuorateWarning(f"{problem} its learning rate is 0; {_LONGER}"), stacklevel=2)
 
 
 def _list_optimizers(trainer: Any) -> list[Any]:

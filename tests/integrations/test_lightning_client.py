@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.prng import Rand
 from quorate.integrations.lightning_client import lightning_task
 from quorate.runs.recipe import recipe
@@ -194,6 +194,44 @@ def test_a_module_may_have_its_own_loader_and_ctrl_c_stays_an_interrupt(lightnin
     with pytest.raises(KeyboardInterrupt):
         training.own_code.fit(training.initial(), torch.arange(24), {}, 0, 0, 7)
     assert signal.getsignal(signal.SIGINT) is handler
+
+
+@pytest.mark.parametrize("hook", ["setup", "configure_model"])
+@pytest.mark.parametrize("has_layers", [True, False])
+def test_layers_that_a_hook_creates_get_the_weights_of_the_round(lightning, hook, has_layers):
+    ordinary = define(lightning, alone)
+
+    class Late(ordinary):
+        def __init__(self):
+            (ordinary if has_layers else lightning.LightningModule).__init__(self)
+
+    def create_layers(self, stage=None):
+        self.first, self.second = nn.Linear(3, 4), nn.Linear(4, 1)
+
+    setattr(Late, hook, create_layers)
+    training, _ = prepare(Late, DataLoader(DATA, 8), DataLoader(DATA, 24))
+    nn.utils.vector_to_parameters(training.initial().clone(), (plain := ordinary()).parameters())
+    trained, _, _ = training.own_code.fit(training.initial(), torch.arange(24), {}, 0, 0, 7)
+    fit_plainly(lightning, plain, 7, DataLoader(DATA, 8), max_epochs=1)
+    assert torch.equal(trained, flat(plain))
+    assert training.evaluate(trained) == pytest.approx({"test_loss": plain.compute_loss(DATA.tensors).item()})
+
+
+def test_a_kept_schedule_that_ends_with_the_first_round_is_reported(lightning):
+    def run_round(schedule):
+        def configure(self):
+            scheduler = schedule(optimizer := alone(self), self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+        training, _ = prepare(define(lightning, configure), DataLoader(DATA, 4), keep_optimizer=True)
+        training.own_code.fit(training.initial(), torch.arange(24), {}, 0, 0, 7)
+
+    schedulers = torch.optim.lr_scheduler
+    run_round(lambda optimizer, steps: schedulers.OneCycleLR(optimizer, 0.1, 5 * steps))
+    with pytest.raises(QuorateError, match="no steps left"):
+        run_round(lambda optimizer, steps: schedulers.OneCycleLR(optimizer, 0.1, steps))
+    with pytest.warns(QuorateWarning, match="learning rate is 0"):
+        run_round(lambda optimizer, steps: schedulers.LambdaLR(optimizer, lambda step: max(0, 1 - step / steps)))
 
 
 def test_several_devices_and_missing_data_are_refused(lightning):
