@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from math import isfinite
 from os import SEEK_END
 from pathlib import Path
@@ -17,6 +18,7 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.files import to_json, write_atomically
 
 T = TypeVar("T")
+_TAIL = 4096  # bytes that `read_tail` reads at first
 
 
 def append_line(path: Path, text: str, *, drop_torn: bool = False) -> None:
@@ -55,6 +57,19 @@ def read_lines(path: Path, *, warn: bool = True) -> list[dict[str, Any]]:
         more = f", and {len(damaged) - 1} more" if len(damaged) > 1 else ""
         warnings.warn(QuorateWarning(f"`{path}` is damaged: skipped line {damaged[0]}{more}"), stacklevel=2)
     return [line for line in lines if line is not None]
+
+
+def read_tail(path: Path, step: int) -> list[dict[str, Any]]:
+    """Return the lines of a metrics file after a step, and at least one earlier line if there is one."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        size, length = file.seek(0, SEEK_END), _TAIL
+        while True:
+            file.seek(max(0, size - length))
+            lines = parsed_lines(file.read().decode(errors="replace"))
+            if length >= size or (lines and lines[0]["step"] <= step):
+                return lines
+            length *= 4
+    return []
 
 
 def read_records(path: Path, convert: Callable[[Any], T], problem: str, hint: str = "") -> tuple[T, ...]:

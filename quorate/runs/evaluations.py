@@ -3,29 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from math import nan
-from os import SEEK_END
 from pathlib import Path
 from typing import Any
 
-from quorate.core.jsonl import parsed_lines
+from quorate.core.jsonl import read_tail
 from quorate.runs.recorder import Progress, join_line, metrics_path
-
-_TAIL = 4096  # bytes that are read at first
-
-
-def read_tail(path: Path, step: int) -> list[dict[str, Any]]:
-    """Return the lines of a metrics file after a step, and at least one earlier line if there is one."""
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        size, length = file.seek(0, SEEK_END), _TAIL
-        while True:
-            file.seek(max(0, size - length))
-            lines = parsed_lines(file.read().decode(errors="replace"))
-            if length >= size or (lines and lines[0]["step"] <= step):
-                return lines
-            length *= 4
-    return []
 
 
 class EvaluationFollower:

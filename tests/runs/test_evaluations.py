@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import quorate
-from quorate.core.jsonl import write_lines
-from quorate.runs.evaluations import EvaluationFollower, read_tail
+from quorate.core.jsonl import read_tail, write_lines
+from quorate.runs.evaluations import EvaluationFollower
 
 
 @pytest.mark.integration

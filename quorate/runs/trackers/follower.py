@@ -18,7 +18,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.files import parsed_toml, typed
-from quorate.core.jsonl import parsed_lines
+from quorate.core.jsonl import read_lines, read_tail
 from quorate.core.registry import short
 from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers.parameters import flatten_settings, hide_in_urls
@@ -59,7 +59,8 @@ class Follower:
         self._given, self._folder = folder, folder.resolve()
         self._sent = Sent(tracker=name)
         self._record: Path | None = None
-        self._offset, self._before = 0, b""
+        self._metrics = self._folder / "metrics.jsonl"
+        self._handled: dict[str, Any] | None = None  # the last line that need not be read again
         self._engine: str | None = None
         self._status: Status | None = None
         self._thread: threading.Thread | None = None
@@ -127,8 +128,7 @@ class Follower:
             self._send_new_lines(tracker)
             return
         try:
-            lines = parsed_lines(self._read(0).decode(errors="replace"))
-            self._send(tracker, lines, is_final=status == "finished")
+            self._send(tracker, read_lines(self._metrics, warn=False), is_final=status == "finished")
         finally:
             if not self._is_abandoned:
                 tracker.finish(status)
@@ -152,25 +152,18 @@ class Follower:
         self._sent.save(self._record)
         return True
 
-    def _read(self, offset: int) -> bytes:
-        try:
-            with (self._folder / "metrics.jsonl").open("rb") as file:
-                file.seek(offset)
-                return file.read()
-        except FileNotFoundError:
-            return b""
-
     def _send_new_lines(self, tracker: Tracker) -> None:
-        content = self._read(self._offset - len(self._before))
-        if not content.startswith(self._before):  # the file was written anew, as after a resumption
-            self._offset, self._before, content = 0, b"", self._read(0)
-        texts = [text + b"\n" for text in content[len(self._before) :].split(b"\n")[:-1]]
-        if not texts:
+        lines = [] if self._handled is None else read_tail(self._metrics, self._handled["step"])
+        if self._handled is not None and self._handled in lines:
+            lines = lines[lines.index(self._handled) + 1 :]
+        else:  # the file is new, or was written anew, as when the ranks' files are merged
+            lines = read_lines(self._metrics, warn=False)
+        if not lines:
             return
-        is_settled = time.time() - (self._folder / "metrics.jsonl").stat().st_mtime > SETTLE_SECONDS
-        self._send(tracker, parsed_lines(b"".join(texts if is_settled else texts[:-1]).decode(errors="replace")))
-        if len(texts) > 1:  # the last line is read again, as it may grow
-            self._offset, self._before = self._offset + sum(map(len, texts[:-1])), texts[-2]
+        is_settled = time.time() - self._metrics.stat().st_mtime > SETTLE_SECONDS
+        self._send(tracker, lines if is_settled else lines[:-1])
+        if len(lines) > 1:  # the last line is read again, as it may grow
+            self._handled = lines[-2]
 
     def _send(self, tracker: Tracker, lines: Sequence[Mapping[str, Any]], *, is_final: bool = False) -> None:
         """Send the values of lines that the tracker lacks.

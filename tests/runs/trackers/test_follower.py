@@ -4,6 +4,7 @@ import threading
 import pytest
 
 from quorate.core.errors import QuorateWarning
+from quorate.core.jsonl import write_lines
 from quorate.runs.trackers import follower
 from quorate.runs.trackers.selection import send_run, track_run, use_trackers
 from tests.commands import until
@@ -50,6 +51,15 @@ def test_values_of_rank_0_alone_do_not_pass_for_those_of_all_ranks(tmp_path):
     with use_trackers(tracker), track_run(tmp_path):
         write(tmp_path, {"step": 1, "train_loss": 5, "ranks": 2})
     assert tracker.values == [("rank_0/train_loss", 1, 1), ("train_loss", 1, 5), ("ranks", 1, 2)]
+
+
+def test_a_long_file_that_is_written_anew_is_read_from_its_start(tmp_path):
+    tracker, steps = Memory(), range(1, 300)
+    write(tmp_path, *({"step": step, "bytes": 1} for step in steps), engine="processes")
+    with use_trackers(tracker), track_run(tmp_path):
+        write_lines(tmp_path / "metrics.jsonl", [{"step": step, "bytes": 2, "ranks": 2} for step in steps])
+        until(lambda: ("bytes", 298, 2) in tracker.values)
+    assert [step for name, step, _ in tracker.values if name == "bytes"] == list(steps)
 
 
 @pytest.mark.parametrize(("engine", "rank"), [("processes", 1), ("federation", 0)])
