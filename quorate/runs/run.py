@@ -237,11 +237,9 @@ def configured(recipe: Recipe, seed: int | None, workers: int | None, cluster: P
     """Return a recipe with another seed, number of workers and cluster, where they are given."""
     if workers is not None and workers < 1:
         raise RunError(f"a run needs at least one worker, got {workers}", "--simulate 8")
-    chosen = replace(
-        recipe,
-        seed=recipe.seed if seed is None else typed("--seed", Seed, seed),
-        workers=recipe.workers if workers is None else workers,
-    )
+    chosen = replace(recipe, seed=recipe.seed if seed is None else typed("--seed", Seed, seed))
+    if workers is not None:
+        chosen = chosen.with_workers(workers)
     workloads.of(chosen, chosen.workers).require_device(chosen)
     if cluster is not None:
         from quorate.runs.recipe.cluster_file import load_cluster

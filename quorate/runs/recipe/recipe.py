@@ -117,6 +117,7 @@ class Recipe:
         old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then,
             whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
         encryption_library: the library of homomorphic encryption with which a stored run began.
+        has_default_cohort: whether the program has a `cohort` that was not given, which is at most all workers.
     """
 
     name: str
@@ -143,6 +144,14 @@ class Recipe:
     self_check: SelfCheckSettings = field(default_factory=SelfCheckSettings)
     old_reading: bool = field(default=False, compare=False)
     encryption_library: str | None = field(default=None, compare=False)
+    has_default_cohort: bool = field(default=False, compare=False)
+
+    def with_workers(self, workers: int) -> Recipe:
+        """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""
+        program = self.tables["program"]
+        if self.has_default_cohort and program.get("cohort", 0) > workers:
+            return replace(self, workers=workers, tables={**self.tables, "program": {**program, "cohort": workers}})
+        return replace(self, workers=workers)
 
     def training(self, size: int, data: Path | None, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
         """Load the task, and partition its data among the ranks that train.
@@ -527,9 +536,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
 
         own_training.require_possible(whole, settings)
         filled_in = own_training.without_local_steps(filled_in)
-    if "cohort" not in tables["program"] and filled_in["program"].get("cohort", 0) > workers:
+    is_default = "cohort" in filled_in["program"] and "cohort" not in tables["program"]
+    if is_default and filled_in["program"]["cohort"] > workers:
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few
-    recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, **settings)
+    recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, has_default_cohort=is_default, **settings)
     check(recipe)
     recipe = _recorded_where_possible(recipe)
     for key in _OF_FEDERATIONS:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.runs.recipe.given import recipe_of
+from quorate.runs.run import configured
 
 pytestmark = pytest.mark.usefixtures("without_reports")
 X, Y = torch.linspace(-1, 1, 80).reshape(20, 4).sin(), torch.arange(20) % 3
@@ -125,3 +126,10 @@ def test_a_sweep_is_reused_only_for_the_same_weights_and_data(model):
     nn.init.zeros_(model.weight)
     check(x, 0)
     check(x.mul_(2), 0)
+
+
+@pytest.mark.parametrize(("given", "workers", "cohort"), [({}, 3, 3), ({}, 9, 8), ({"cohort": 8}, 3, 8)])
+def test_only_a_default_cohort_shrinks_with_the_workers(model, given, workers, cohort):
+    task = quorate.Task(model, functional.cross_entropy, (X, Y), (X, Y))
+    recipe = recipe_of(task, {"program": {"name": "federated", "rounds": 2, **given}})
+    assert configured(recipe, None, workers).program.keywords["cohort"] == cohort
