@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,22 @@ def warn(text: str) -> None:
         warnings.warn(QuorateWarning(text), stacklevel=2)
     except QuorateWarning:
         print(f"warning: {text}", file=sys.stderr)
+
+
+def takes_open_run(run: TrackedRun, open_id: str, settings: Container[str]) -> bool:
+    """Return whether a run is sent to the tracker's run that the user has opened, and not to one of its own.
+
+    Args:
+        run: The run to send.
+        open_id: The ID of the open run.
+        settings: The names of the open run's settings.
+    """
+    if run.group is not None or run.previous_id is not None:
+        return run.group is None and run.previous_id == open_id
+    if "program.name" not in settings:
+        return True
+    warn(f"the tracker's open run already holds another training, so `{run.name}` is sent as a run of its own")
+    return False
 
 
 class Follower:

@@ -11,6 +11,7 @@ from typing import Any
 from quorate.core.version import VERSION
 from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers._names import Names
+from quorate.runs.trackers.follower import takes_open_run
 
 _MAX_NAME = 240  # MLflow allows 250 characters, and a number may be appended
 _MAX_VALUE = 6000
@@ -19,8 +20,8 @@ _MAX_VALUE = 6000
 class Mlflow(Tracker):
     """Logs to MLflow's tracking URI, in its active experiment or else in the experiment `quorate`.
 
-    A run that `mlflow.start_run` has opened receives the metrics and stays open. The runs of a sweep or comparison
-    become its children.
+    A run that `mlflow.start_run` has opened receives the metrics and stays open. Further runs, and those of a sweep
+    or comparison, become its children.
     """
 
     def __init__(self) -> None:
@@ -47,10 +48,12 @@ class Mlflow(Tracker):
         from mlflow.entities import Param
 
         self._client = MlflowClient(self._uri)
-        if self._active_id is not None and run.group is None:
-            self._id = self._active_id
-        elif not self._id:
-            self._id = self._reopen(run.previous_id) or self._create(run)
+        if not self._id:
+            active = self._active_id
+            if active is not None and takes_open_run(run, active, self._client.get_run(active).data.params):
+                self._id = active
+            else:
+                self._id = self._reopen(run.previous_id) or self._create(run)
         stored = self._client.get_run(self._id).data.params  # MLflow refuses to change a parameter
         given = Names("MLflow", _repair_name).rename(run.parameters)
         parameters = [Param(key, str(value)[:_MAX_VALUE]) for key, value in given.items() if key not in stored]

@@ -9,6 +9,7 @@ from typing import Any
 
 from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers._names import Names
+from quorate.runs.trackers.follower import takes_open_run
 
 _EXIT_CODES = {"finished": 0, "failed": 1, "killed": 255}  # W&B itself reports 255 after Ctrl-C
 _UPLOAD_SECONDS = 25.0  # without a limit, W&B keeps the process from ending while its server is down
@@ -49,7 +50,7 @@ class Wandb(Tracker):
     def start(self, run: TrackedRun) -> str:
         import wandb
 
-        if self._active is not None and run.group is None:
+        if self._active is not None and takes_open_run(run, str(self._active.id), self._active.config.keys()):
             self._run = self._active
             self._run.config.setdefaults(dict(run.parameters))
             return str(self._run.id)

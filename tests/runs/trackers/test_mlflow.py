@@ -69,6 +69,19 @@ def test_an_open_run_is_used_and_left_open_and_is_the_parent_of_a_comparison(mlf
     assert len(find(mlflow, f"tags.mlflow.parentRunId = '{run_id}'")) == 2
 
 
+def test_a_second_training_in_an_open_run_becomes_its_child(mlflow, tmp_path):
+    def start(lr, previous_id=None):
+        return Mlflow().start(TrackedRun("two", tmp_path, {"program.name": "gossip", "lr": lr}, None, previous_id))
+
+    with mlflow.start_run() as own:
+        first = start(1)
+        with pytest.warns(QuorateWarning, match="already holds another training"):
+            second = start(2)
+        assert (start(1, first), start(2, second)) == (own.info.run_id, second)  # as when they are resumed
+    child = mlflow.get_run(second).data
+    assert (child.params["lr"], child.tags["mlflow.parentRunId"]) == ("2", first)
+
+
 def test_names_that_mlflow_refuses_are_replaced_and_stay_apart(mlflow, tmp_path):
     tracker, names = Mlflow(), ["top@5", "top_5", "top#5", "../up", "/a//b/", ".", "", "x" * 300]
     run_id = tracker.start(TrackedRun("names", tmp_path, {"long": "x" * 7000} | {f"p{k}": k for k in range(150)}))

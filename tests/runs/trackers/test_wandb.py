@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 import quorate
+from quorate.core.errors import QuorateWarning
 from tests.runs.trackers.support import RECIPE, recorded, without_times
 from tests.runs.trackers.test_selection import stop
 
@@ -91,6 +92,8 @@ def test_an_open_run_is_used_and_left_open(files):
     with wandb.init(config={"seed": "mine"}, settings=wandb.Settings(**_ONLY_METRICS)) as own:
         quorate.run(RECIPE, out="inside", track="wandb")
         quorate.compare(RECIPE, track="wandb")  # whose run is a separate one
+        with pytest.warns(QuorateWarning, match="already holds another training"):
+            quorate.run(RECIPE, seed=1, track="wandb")
         assert wandb.run is own
         assert (own.config["seed"], own.config["optimizer.lr"]) == ("mine", 0.1)
         own.log({"step": 99, "later": 1})
