@@ -22,7 +22,8 @@ def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
         return task
     note = (
         f"{f'`{name}` of the model' if name else 'the model'} is trained in evaluation mode, as it was made: without"
-        " dropout, and with fixed batch statistics. For training mode, your own function can `return model.train()`"
+        " dropout, and with fixed batch statistics. For training mode, call `model.train()` first;"
+        " your own function can `return model.train()`"
     )
     return task if note in task.notes else replace(task, notes=[*task.notes, note])
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import re
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -55,6 +56,12 @@ class OwnOptimizer(Optimizer):
             )
 
     @property
+    def label(self) -> str:
+        """The name in messages: for an object that was given in Python, its own and not the generated one."""
+        is_generated = re.search(r":optimizer_\d{12}$", self.name)
+        return str(getattr(self.make, "__name__", self.name)) if is_generated else self.name
+
+    @property
     def elementwise(self) -> bool:
         """False: groups of parameters may have settings of their own."""
         return False
@@ -82,7 +89,7 @@ class OwnOptimizer(Optimizer):
     def update(self, layout: Layout) -> OwnUpdate:
         """Return the optimizer's step for the parameters of a module."""
         if layout.module is None:
-            raise RecipeError(f"`{self.name}` needs the whole model, but gets a part of its parameters", "servers = 1")
+            raise RecipeError(f"`{self.label}` needs the whole model, but gets a part of its parameters", "servers = 1")
         update = next((each for each in self._updates if each.layout is layout), None) or OwnUpdate(self, layout)
         self._updates[:] = [update]
         return update
@@ -102,20 +109,27 @@ class OwnOptimizer(Optimizer):
         Raises:
             RecipeError: if the function fails, or returns something else.
         """
-        first = next(iter(inspect.signature(self.make).parameters), "")
+        accepted = inspect.signature(self.make).parameters
+        first = next(iter(accepted), "")
+        takes_any = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+        if not takes_any and (key := next((key for key in self.settings if key not in accepted), None)):
+            raise RecipeError(
+                f"`{key}` is set for the optimizer, but its function `{self.label}` has no such argument",
+                f"add the argument, as in `lambda params, {key}: torch.optim.SGD(params, {key}={key})`, or don't set it",
+            )
         try:
             made = self._call(model, takes_parameters=first in ("params", "parameters"))
         except Exception as error:
-            raise RecipeError(f"optimizer `{self.name}` failed: {short(error)}") from error
+            raise RecipeError(f"optimizer `{self.label}` failed: {short(error)}") from error
         optimizer, scheduler = made if isinstance(made, tuple) and len(made) == 2 else (made, None)
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise RecipeError(
-                f"`{self.name}` must return an optimizer of torch, or (optimizer, scheduler); got"
+                f"`{self.label}` must return an optimizer of torch, or (optimizer, scheduler); got"
                 f" {type(optimizer).__name__}"
             )
         if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
             raise RecipeError(
-                f"`{self.name}` returns `{type(optimizer).__name__}`, but a step gets one dense gradient",
+                f"`{self.label}` returns `{type(optimizer).__name__}`, but a step gets one dense gradient",
                 "use torch.optim.Adam",
             )
         if scheduler is not None:
@@ -137,14 +151,14 @@ class OwnOptimizer(Optimizer):
         """Refuse a scheduler that `scheduler.step()` does not advance."""
         if not callable(getattr(scheduler, "step", None)):
             raise RecipeError(
-                f"`{self.name}` must return (optimizer, scheduler); got a {type(scheduler).__name__} as the scheduler",
+                f"`{self.label}` must return (optimizer, scheduler); got a {type(scheduler).__name__} as the scheduler",
                 "join several schedulers by torch.optim.lr_scheduler.SequentialLR or ChainedScheduler",
             )
         try:
             inspect.signature(scheduler.step).bind()
         except TypeError as error:
             raise RecipeError(
-                f"the scheduler of `{self.name}` depends on a measure, and not on the step only:"
+                f"the scheduler of `{self.label}` depends on a measure, and not on the step only:"
                 f" `{type(scheduler).__name__}.step` needs an argument",
                 "e.g. torch.optim.lr_scheduler.CosineAnnealingLR",
             ) from error
@@ -168,14 +182,15 @@ class OwnUpdate(Update):
         named = dict(module.named_parameters())
         if not held & set(map(id, named.values())):
             raise RecipeError(
-                f"the optimizer of `{self.optimizer.name}` holds the parameters of another model than the trained one",
-                "build it from the function's argument: optimizer=lambda params: torch.optim.SGD(params, lr=0.1)",
+                f"the optimizer of `{self.optimizer.label}` holds the parameters of another model than the trained one",
+                "build it from the function's argument: optimizer=lambda params: torch.optim.SGD(params, lr=0.1);"
+                " for groups of parameters, call the argument `model`, and it receives the trained module",
             )
         for name, first in self.layout.first_steps:
             if id(named[name]) not in held:
                 raise RecipeError(
                     f"`{name.removeprefix('model.')}` is to be unfrozen at step {first}, but the optimizer of"
-                    f" `{self.optimizer.name}` does not hold it",
+                    f" `{self.optimizer.label}` does not hold it",
                     "create the optimizer with all parameters that are ever trained",
                 )
         return {name: named[name] for name, _, _ in self.layout.places if id(named[name]) in held}, optimizer, scheduler
@@ -200,7 +215,7 @@ class OwnUpdate(Update):
                 for name in ("_made", "_schedule", "_last", "_first_state"):  # another client may use the update
                     vars(self).pop(name, None)
                 raise RecipeError(
-                    f"the scheduler of `{self.optimizer.name}` failed in step {len(schedule)}: {short(error)}",
+                    f"the scheduler of `{self.optimizer.label}` failed in step {len(schedule)}: {short(error)}",
                     "give it all steps of the run; in a federation, rounds times the largest client's steps a round",
                 ) from error
             schedule.append(_settings(optimizer))
@@ -241,7 +256,7 @@ class OwnUpdate(Update):
             optimizer.step()
         except Exception as error:
             raise RecipeError(
-                f"a step of optimizer `{self.optimizer.name}` failed: {short(error)}",
+                f"a step of optimizer `{self.optimizer.label}` failed: {short(error)}",
                 "an optimizer that takes dense gradients and needs no closure, e.g. torch.optim.Adam",
             ) from error
         for (name, parameter), place in zip(named.items(), places, strict=True):
@@ -300,7 +315,7 @@ class OwnUpdate(Update):
                 found[f"{key}:{kind.__name__}"] = torch.tensor(value, dtype=_NUMBERS[kind])
             elif value is not None:
                 raise RecipeError(
-                    f"optimizer `{self.optimizer.name}` has state `{key}` that is not a tensor or a number",
+                    f"optimizer `{self.optimizer.label}` has state `{key}` that is not a tensor or a number",
                     "an optimizer of torch.optim",
                 )
         return found

@@ -104,12 +104,14 @@ def test_mistakes_are_refused_with_what_to_type(model):
             lambda: quorate.run(model, (X, Y), optimizer=lambda params: torch.optim.SGD(model.parameters())),
             "from the function's argument",
         ),
+        (lambda: quorate.run(model, (X, Y), optimizer=lambda p: torch.optim.SGD(p), lr=1), "lambda params, lr:"),
         (lambda: quorate.sweep(model, (X, Y), {"lr": [1]}), "train_data=train_data"),
         (lambda: quorate.sweep(model, {"optimizer.lr": [1]}, train_data=(X, Y), on_evaluation=print), ".metrics"),
     ]:
         with pytest.raises(QuorateError) as raised:
             call()
         assert hint in raised.value.hint
+        assert "given:optimizer" not in str(raised.value)
 
 
 @pytest.mark.integration
