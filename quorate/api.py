@@ -90,7 +90,7 @@ def compare(
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
         chosen, tables, metric = _experiment(seeds or 5, options)
         log = cache(write_line)  # shows each distinct note once
-        sources = [source_of(each, tables, log) for each in what if not isinstance(each, Run)]
+        sources = [source_of(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
         with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
             found = commands.compare(sources, chosen, tune and expand_keys(tune), wanted(target, metric, mode))
         return Results.of(found, "Comparison", Path(out))
@@ -161,7 +161,7 @@ def sweep(
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
     chosen, tables, metric = _experiment(seeds, options)
-    source = source_of(what, tables, write_line)
+    source = source_of(what, tables, write_line, expand_keys(values))
     with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
         found = commands.sweep(source, expand_keys(values), chosen, wanted(target, metric, mode))
     return Results.of(found, f"Sweep of {', '.join(values)}", Path(out))

@@ -115,7 +115,7 @@ class OwnOptimizer(Optimizer):
         if not takes_any and (key := next((key for key in self.settings if key not in accepted), None)):
             raise RecipeError(
                 f"`{key}` is set for the optimizer, but its function `{self.label}` has no such argument",
-                f"add the argument, as in `lambda params, {key}: torch.optim.SGD(params, {key}={key})`, or don't set it",
+                f"leave it out, or add the argument: lambda params, {key}: torch.optim.SGD(params, {key}={key})",
             )
         try:
             made = self._call(model, takes_parameters=first in ("params", "parameters"))

@@ -12,7 +12,7 @@ import json
 import re
 import secrets
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
@@ -32,7 +33,7 @@ from quorate.runs.recipe.keywords import list_program_settings, merge_keywords
 from quorate.runs.recipe.recipe import Recipe, parse_tables, read_text, resolve
 from quorate.runs.recipe.schema import OF_LISTS
 from quorate.tasks import Task
-from quorate.tasks.models.module_copies import detach_model
+from quorate.tasks.models.module_copies import ModuleCopies, detach_model
 
 Described = str | Path | Mapping[str, Any] | Task | Callable[[], Task] | nn.Module | Callable[[], nn.Module]
 """What can be run: a recipe's name, path or tables; a task or its function; with data, a model or its function."""
@@ -49,6 +50,8 @@ _OF_OWN_TRAINING: dict[str, Any] = {"program": {"name": "federated", "rounds": 1
 """The same for a task that brings its own training code."""
 
 _GIVEN: dict[str, Any] = {}
+_OF_MODULES: set[str] = set()
+"""The names of the tasks whose model is a given module with its weights."""
 _NUMBERS = count(10**11 + secrets.randbelow(8 * 10**11))
 """They differ between programs, so that the name in a stored run never finds another object of a later one."""
 
@@ -64,18 +67,27 @@ class Source(NamedTuple):
     name: str
     folder: Path
 
+    @property
+    def has_fixed_weights(self) -> bool:
+        """Whether it trains a module that was given as it is, so that all seeds begin with the same weights."""
+        task = self.tables.get("task")
+        return isinstance(task, Mapping) and task.get("name") in _OF_MODULES
+
 
 def recipe_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
     """Return the recipe of what can be run, some of its tables replaced; see `source_of`."""
     return resolve(*source_of(what, tables, log))
 
 
-def source_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Source:
+def source_of(
+    what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None, varied: Collection[str] = ()
+) -> Source:
     """Return the tables of what can be run, some of them replaced.
 
     Args:
         tables: Tables and their short forms; for a model, also the keywords `OF_A_MODEL`.
         log: Receives what was guessed for a model.
+        varied: The keys of the settings that an experiment varies; their defaults are not reported.
 
     Raises:
         QuorateError: if it can't be run, or a model's data can't be used.
@@ -92,7 +104,7 @@ def source_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], N
         whole = merge_keywords(json.loads(json.dumps(what, default=str)), given, Path.cwd())
         return Source(whole, "recipe", Path.cwd())
     if of_model:
-        return _source_of_model(what, of_model, given, log or (lambda text: None))
+        return _source_of_model(what, of_model, given, log or (lambda text: None), varied)
     defaults = _OF_OWN_TRAINING if isinstance(what, Task) and what.trains_itself else _OF_A_TASK
     whole = merge_keywords(defaults, given, Path.cwd()) | {"task": {"name": named(cast("Task", what))}}
     return Source(whole, getattr(what, "__name__", "task") if inspect.isfunction(what) else "task", Path.cwd())
@@ -118,7 +130,11 @@ def _require_fitting(what: Any, of_model: Mapping[str, Any]) -> None:
 
 
 def _source_of_model(
-    model: Any, of_model: Mapping[str, Any], given: Mapping[str, Any], log: Callable[[str], None]
+    model: Any,
+    of_model: Mapping[str, Any],
+    given: Mapping[str, Any],
+    log: Callable[[str], None],
+    varied: Collection[str],
 ) -> Source:
     from quorate.runs.recipe.module_task import make_task, read_batch_size
 
@@ -133,6 +149,10 @@ def _source_of_model(
     defaults += ["steps=300"] * ("steps" in accepted and "steps" in whole["program"] and "steps" not in chosen)
     defaults += ["batch=32"] * (whole["program"].get("batch") == 32 and not (batch or chosen & {"batch", "batch_size"}))
     defaults += ['optimizer="adam"', *["lr=0.001"] * ("lr" not in given)] * ("optimizer" not in given)
+    defaults += ["simulate=8"] * ("workers" not in given)
+    replaced = {key.removesuffix(".name").rpartition(".")[2] for key in varied}
+    replaced |= {short for key, short in (("epochs", "steps"), ("workers", "simulate")) if key in replaced}
+    defaults = [each for each in defaults if each.partition("=")[0] not in replaced]
     for note in (*task.notes, *([f"defaults: {', '.join(defaults)}"] if defaults else [])):
         log(note)
     name = type(model).__name__ if isinstance(model, nn.Module) else getattr(model, "__name__", "")
@@ -145,7 +165,11 @@ def named(task: Task | Callable[[], Task]) -> str:
         return name
     if isinstance(task, Task) and (model := detach_model(task.model)) is not task.model:
         task = replace(task, model=model)
-    return _kept("task", (lambda: task) if isinstance(task, Task) else task)
+    name = _kept("task", (lambda: task) if isinstance(task, Task) else task)
+    copies = task.model if isinstance(task, Task) else None
+    if isinstance(copies, ModuleCopies) and not any(map(is_lazy, copies.module.parameters())):
+        _OF_MODULES.add(name)
+    return name
 
 
 def _in_module(part: Any) -> str:

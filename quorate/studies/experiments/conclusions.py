@@ -180,6 +180,11 @@ def notes(found: Experiment) -> Iterator[str]:
     constant = [name for name, each in found.values.items() if len(each) > 1 and len(set(each.values())) == 1]
     if constant:
         yield f"{_join(constant)}: all {found.seeds} seeds gave the same value; a rare other outcome would not show"
+    if found.seeds > 1 and any(row.variant.source.has_fixed_weights for row in found.rows):
+        yield (
+            "all seeds begin with the weights of the given module, so the result holds for these weights only;"
+            " give a class or a function that builds the model to vary them"
+        )
     if any(found.gaps.values()):
         gap = found.measure.text(max(found.gaps.values()))
         yield f"the target is only checked at evaluations, so a mean may be too large by up to {gap}"

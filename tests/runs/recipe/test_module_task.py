@@ -72,7 +72,9 @@ def test_a_fifth_of_any_form_of_data_is_held_out(model, data):
     assert len(test) == 4
     assert notes[0].startswith("4 of 20 samples are held out")
     assert notes[1].startswith("the loss is cross_entropy")
-    assert notes[-1] == 'defaults: program="synchronous_sgd", steps=300, batch=32, optimizer="adam", lr=0.001'
+    assert (
+        notes[-1] == 'defaults: program="synchronous_sgd", steps=300, batch=32, optimizer="adam", lr=0.001, simulate=8'
+    )
 
 
 @pytest.mark.parametrize(("more", "batch", "said"), [({}, 5, "takes batches of 5"), ({"batch": 2}, 2, "not used")])
@@ -135,3 +137,12 @@ def test_only_a_default_cohort_shrinks_with_the_workers(model, given, workers, c
     task = quorate.Task(model, functional.cross_entropy, (X, Y), (X, Y))
     recipe = recipe_of(task, {"program": {"name": "federated", "rounds": 2, **given}})
     assert configured(recipe, None, workers).program.keywords["cohort"] == cohort
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_module", [True, False])
+def test_a_sweep_says_if_weights_are_fixed_and_names_no_default_that_it_varies(model, is_module, capsys):
+    what = model if is_module else lambda: nn.Linear(4, 3)
+    found = quorate.sweep(what, {"lr": [0.5]}, train_data=(X, Y), seeds=2, processes=1, simulate=1, **QUICK)
+    assert ("these weights only" in " ".join(str(found).split())) == is_module
+    assert 'defaults: program="synchronous_sgd", optimizer="adam"\n' in "".join(capsys.readouterr())
