@@ -132,11 +132,12 @@ def test_a_sweep_is_reused_only_for_the_same_weights_and_data(model):
     check(x.mul_(2), 0)
 
 
-@pytest.mark.parametrize(("given", "workers", "cohort"), [({}, 3, 3), ({}, 9, 8), ({"cohort": 8}, 3, 8)])
-def test_only_a_default_cohort_shrinks_with_the_workers(model, given, workers, cohort):
+def test_only_a_default_cohort_shrinks_with_the_workers(model):
     task = quorate.Task(model, functional.cross_entropy, (X, Y), (X, Y))
-    recipe = recipe_of(task, {"program": {"name": "federated", "rounds": 2, **given}})
-    assert configured(recipe, None, workers).program.keywords["cohort"] == cohort
+    recipe = recipe_of(task, {"program": "federated", "rounds": 2})
+    assert [configured(recipe, None, workers).program.keywords["cohort"] for workers in (3, 9)] == [3, 8]
+    with pytest.raises(QuorateError, match="of the 3 clients"):
+        configured(recipe_of(task, {"program": {"name": "federated", "rounds": 2, "cohort": 8}}), None, 3).plan(3)
 
 
 @pytest.mark.integration
