@@ -58,7 +58,6 @@ def train_worker():
         with tempfile.TemporaryDirectory() as folder:
             torch.save({name: part.state_dict() for name, part in parts.items()} | {"epoch": epoch}, Path(folder, file))
             ray.train.report({"accuracy": accuracy}, ray.train.Checkpoint.from_directory(folder))
-    return network, accuracy
 
 
 if __name__ == "__main__":

@@ -22,13 +22,15 @@ import quorate
 from tests.integrations.launch import assert_close, is_same_on_both, load_example
 
 
-def train(program, checkpoint=None):
-    """Run the example's function as if Ray had restarted it from a checkpoint, or else from the beginning."""
+def train(program, checkpoint=None, reports=False):
+    """Run the example's function, as if Ray had restarted it from a checkpoint; return its model and last accuracy."""
     with (
         mock.patch.object(ray.train, "get_checkpoint", return_value=checkpoint),
-        mock.patch.object(ray.train, "report"),
+        mock.patch.object(ray.train, "report", wraps=ray.train.report if reports else None) as report,
+        mock.patch.object(ray.train.torch, "prepare_model", wraps=ray.train.torch.prepare_model) as prepare,
     ):
-        return load_example("ray_digits", program).train_worker()
+        assert load_example("ray_digits", program).train_worker() is None  # Ray refuses a result that has tensors
+    return prepare.call_args.args[0], report.call_args.args[0]["accuracy"]
 
 
 def case_the_example_with_synchronous_sgd_equals_ddp():
@@ -36,7 +38,7 @@ def case_the_example_with_synchronous_sgd_equals_ddp():
 
 
 def case_the_example_learns_and_resumes():
-    whole, accuracy = load_example("ray_digits").train_worker()
+    whole, accuracy = train('"diloco", period=8', reports=True)
     assert accuracy > 0.6
     assert is_same_on_both(whole)
     checkpoint = ray.train.get_all_reported_checkpoints()[0].checkpoint
