@@ -145,6 +145,20 @@ class DistributedLoop:
         for loop in self._loops:
             loop.store(statistics=True)
 
+    def average_copy(self, model: nn.Module) -> None:
+        """Average a copy of the model over the workers, in place. All processes must call this.
+
+        Args:
+            model: A module that follows this worker's model and is not trained, such as a moving average of it.
+        """
+        if self._has_ended:
+            raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
+        self._meet("`loop.average_copy()`")
+        replicas, tensors = self._model.replicas, (*model.parameters(), *model.buffers())
+        parts = [get_local(each) for each in tensors if each.is_floating_point() or each.is_complex()]
+        weight = 1 / replicas.node.size if self._weight is None else self._weight
+        replicas.average(replicas.find_different(parts), weight)
+
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """Let the model hold the average of all workers within this context, for validation or export.
