@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.extras import require
+from quorate.engines.own_loop.loop_checkpoints import KEY
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.runs.own_loop.distributed import distributed
 from quorate.runs.own_loop.settings import LoopSettings
@@ -26,6 +27,7 @@ from quorate.runs.own_loop.settings import LoopSettings
 require("Lightning strategies", "lightning")
 
 from lightning.pytorch import Callback, Trainer  # noqa: E402
+from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging  # noqa: E402
 from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
 
 
@@ -100,6 +102,19 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             self.loop = self._training.enter_context(self._distributed(self.lightning_module, self.optimizers))
             self._has_trained = True
 
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Change to synchronous SGD for the last epoch of `StochasticWeightAveraging`, which only updates BatchNorm.
+
+        The callback has replaced the parameters. DiLoCo would take that for progress, and make an outer step with it.
+        """
+        if self.loop is not None and batch_idx == 0 and self.lightning_module.trainer.fit_loop._skip_backward:
+            self.on_train_end()
+            for optimizer in self.optimizers:
+                optimizer.param_groups[0].pop(KEY, None)
+            self.loop = self._training.enter_context(
+                distributed(self.lightning_module, self.optimizers, timeout=self._timeout.total_seconds())
+            )
+
     def on_train_end(self) -> None:
         """End the program, which leaves the same model on all workers."""
         self.loop = None
@@ -110,6 +125,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         if self.loop is not None and self._validation is None:
             self._validation = ExitStack()
             with _without_inference_mode():
+                _average_copies(self.loop, self.lightning_module.trainer)
                 self._validation.enter_context(self.loop.averaged())
 
     def on_validation_end(self) -> None:
@@ -131,8 +147,16 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         self.on_train_end()
         super().teardown()
 
-    def _save_complete_checkpoint(self, trainer: Trainer, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Run `Trainer.save_checkpoint` on the averaged model and the state of all workers."""
+    def _save_complete_checkpoint(
+        self,
+        trainer: Trainer,
+        save: Callable[..., None],
+        filepath: Any,
+        weights_only: bool | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        """Run `Trainer.save_checkpoint` on the averaged model and, unless `weights_only`, the state of all workers."""
         with ExitStack() as stack:
             stack.enter_context(_without_inference_mode())
             if trainer.interrupted:
@@ -143,10 +167,11 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                     stacklevel=2,
                 )
             elif self.loop is not None:
-                stack.enter_context(self.loop.checkpoint())
-            elif self._has_trained and dist.is_initialized():
+                _average_copies(self.loop, trainer)
+                stack.enter_context(self.loop.averaged() if weights_only else self.loop.checkpoint())
+            elif self._has_trained and dist.is_initialized() and not weights_only:
                 stack.enter_context(self._checkpoint_after_training())
-            save(*args, **kwargs)
+            save(filepath, weights_only, *args, **kwargs)
 
     @contextmanager
     def _checkpoint_after_training(self) -> Iterator[None]:
@@ -171,6 +196,17 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         if trainer.strategy.loop is not None:
             trainer.strategy.loop.synchronize()
+            _average_copies(trainer.strategy.loop, trainer)
+
+
+def _average_copies(loop: DistributedLoop, trainer: Trainer) -> None:
+    """Average the copies of the model that Lightning's weight averaging validates and saves instead of the model.
+
+    They are linear in the workers' models, so they can keep the average: their later mean is the same up to rounding.
+    """
+    for each in trainer.callbacks:
+        if isinstance(each, WeightAveraging | StochasticWeightAveraging) and each._average_model is not None:
+            loop.average_copy(each._average_model)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import os
 import pickle
 import warnings
@@ -12,13 +13,21 @@ import pytest
 import sklearn.datasets  # noqa: F401  (imported once, before the ranks are forked)
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import BaseFinetuning, EarlyStopping, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import (
+    BaseFinetuning,
+    EarlyStopping,
+    EMAWeightAveraging,
+    LambdaCallback,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+)
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.tuner import Tuner
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.integrations.lightning import QuorateStrategy
 from tests.integrations.launch import assert_close, flatten, gather, is_same_on_both, load_example, run_cases
 
@@ -179,6 +188,44 @@ def case_validation_and_checkpoints_between_micro_batches_do_not_change_training
     plain = fit(diloco(), accumulate_grad_batches=2, limit_val_batches=0)
     callbacks = [save_all(folder, monitor="loss")]
     assert_close(fit(diloco(), None, callbacks, accumulate_grad_batches=2, val_check_interval=1).model, plain.model)
+
+
+def case_a_moving_average_is_that_of_the_workers_average(folder):
+    means, best = [], save_all(folder, monitor="loss")
+    recorder = LambdaCallback(on_train_batch_end=lambda _, model, *__: means.append(gather(flatten(model)).mean(0)))
+    whole = fit(diloco(), callbacks=[recorder, EMAWeightAveraging(decay=0.5), best], max_epochs=2)
+    expected = functools.reduce(lambda average, mean: (average + mean) / 2, means)
+    dist.barrier()
+    saved = Regression.load_from_checkpoint(folder / "epoch=1.ckpt")
+    for each in (saved, whole.model):
+        torch.testing.assert_close(flatten(each), expected)
+    assert whole.callback_metrics["loss"].item() == pytest.approx(saved.training_step(DATA[:], 0).item(), rel=1e-5)
+    resumed = fit(diloco(), None, [EMAWeightAveraging(decay=0.5)], folder / "epoch=0.ckpt", max_epochs=2)
+    assert_close(resumed.model, whole.model)
+
+
+def case_stochastic_weight_averaging_ends_with_the_mean_of_epochs_and_resumes(folder):
+    def run(callbacks, checkpoint=None):
+        model = Regression()
+        model.body = nn.Sequential(model.body, nn.BatchNorm1d(8))  # adds an epoch without backward passes
+        # That epoch ends a period with a step on old gradients, hence the small learning rate.
+        callbacks = [StochasticWeightAveraging(1e-9, swa_epoch_start=2, annealing_epochs=1), *callbacks]
+        return fit(diloco(), model, callbacks, checkpoint, limit_val_batches=0).model
+
+    means = []
+    recorder = LambdaCallback(on_train_epoch_end=lambda _, model: means.append(gather(flatten(model)).mean(0)))
+    whole = run([recorder, save_all(folder)])
+    torch.testing.assert_close(flatten(whole), (means[0] + means[1]) / 2)
+    assert_close(run([], folder / "epoch=1.ckpt"), whole, 1e-6)
+
+
+def case_a_checkpoint_of_weights_does_not_collect_the_optimizers(folder):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(DistributedLoop, "checkpoint")
+        trainer = fit(diloco(), callbacks=[save_all(folder, save_weights_only=True)], max_epochs=1)
+        trainer.save_checkpoint(filepath=folder / "after.ckpt", weights_only=True)
+    for name in ("epoch=0.ckpt", "after.ckpt"):
+        assert_close(Regression.load_from_checkpoint(folder / name), trainer.model)
 
 
 def case_a_checkpoint_resumes_with_ddp(folder):
