@@ -98,6 +98,7 @@ def test_one_process_sends_the_metrics_of_a_run_of_several(monkeypatch, tables, 
     Path("own.py").write_text(OWN)
     Path("r.toml").write_text(tomli_w.dumps(RECIPE | tables))
     monkeypatch.setenv("QUORATE_TRACK", "own.py:Lines")  # which the started processes inherit
+    monkeypatch.setattr("quorate.runs.trackers.follower.SETTLE_SECONDS", 1e9)  # or a slow end sends a value twice
     assert call(monkeypatch, "run", "r.toml", "--out", "run", *flags) == 0
     received = [tuple(json.loads(line)) for line in Path("received.txt").read_text().splitlines()]
     assert sorted(each for each in received if not each[0].startswith("rank_0/")) == recorded(Path("run"))
