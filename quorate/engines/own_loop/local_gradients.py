@@ -15,6 +15,8 @@ _NOT_READING = frozenset(
     ]
 )
 """Functions that do not need the values of a gradient, such as those that `optimizer.zero_grad()` calls."""
+_OF_SCALER = (torch._amp_foreach_non_finite_check_and_unscale_, Tensor._values)
+"""The functions by which a `GradScaler` first reads dense and sparse gradients."""
 
 
 def _intercept(
@@ -29,7 +31,7 @@ def _intercept(
     is_attribute = getattr(func, "__name__", "") == "__get__"
     if func not in _NOT_READING and not is_attribute:
         for owner in owners:
-            owner.on_read(func is torch._amp_foreach_non_finite_check_and_unscale_)
+            owner.on_read(func in _OF_SCALER)
     with torch._C.DisableTorchFunctionSubclass():
         result = func(*args, **(kwargs or {}))
     if is_attribute and isinstance(result, Tensor) and func != Tensor._base.__get__:  # type: ignore[union-attr]

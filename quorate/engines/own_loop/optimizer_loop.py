@@ -9,6 +9,7 @@ The gradients are exchanged when they are first read after `backward()`: by clip
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial, reduce
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import find_marked, set_marks
 from quorate.core.prng import Rand
@@ -35,6 +36,8 @@ Program = Callable[..., Coroutine[Any, Any, Tensor]]
 _PREDICTABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
 """Programs that change the parameters only after an update, and only by communication. They need fewer copies."""
 _READ_INITIAL_ONCE = ("synchronous_sgd", "local_sgd", "diloco")
+_OWN_GRADIENTS = ("local_sgd", "diloco")
+"""Programs in which each worker steps with its own gradients."""
 
 
 def get_program_name(program: Program) -> str:
@@ -88,6 +91,10 @@ class OptimizerLoop:
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
+        self._placeholders: dict[int, Tensor] = {}  # zeros in place of missing gradients, by the id of the parameter
+        self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
+        self._backward_pass = -1  # the last one that has computed a gradient
+        self._skipped, self._has_warned_of_skip = 0, False
         self._marks = LocalGradients(self.exchange)
         self._gradient_hooks: list[RemovableHandle] = []
         self._step_hooks: list[RemovableHandle] = []
@@ -162,6 +169,7 @@ class OptimizerLoop:
         for handle in (*self._gradient_hooks, *self._step_hooks):
             handle.remove()
         self._unmark()
+        self._remove_placeholders()
         self._marks.close()
         if self._coroutine is not None:
             self._coroutine.close()
@@ -197,9 +205,38 @@ class OptimizerLoop:
         return self._process.progress[1] != calls
 
     def _mark_gradient(self, parameter: Tensor) -> None:
-        if is_sharded(parameter) or parameter.grad is None or not parameter.grad.is_sparse:
-            self._marks.mark(parameter.grad)
+        self._marks.mark(parameter.grad)
+        self._placeholders.pop(id(parameter), None)
         self._exchanged = False
+        backward_pass = torch._C._current_graph_task_id()
+        if backward_pass not in (self._backward_pass, -1):
+            self._backward_pass = backward_pass
+            if self.name not in _OWN_GRADIENTS and not is_sharded(parameter):
+                torch.autograd.Variable._execution_engine.queue_callback(self._add_placeholders)
+
+    def _add_placeholders(self) -> None:
+        """Give zeros to the parameters that this worker has not used, since other workers may have.
+
+        Clipping and a `GradScaler` list the gradients before they read one, and would miss the others.
+        """
+        for parameter in self._parameters:
+            if parameter.grad is None and parameter.requires_grad:
+                zeros = torch.zeros_like(parameter)
+                if isinstance(self.optimizer, torch.optim.SparseAdam):
+                    zeros = zeros.to_sparse(1)
+                parameter.grad = self._placeholders[id(parameter)] = zeros
+            self._marks.mark(parameter.grad)
+
+    def _has_placeholder(self, parameter: Tensor) -> bool:
+        return parameter.grad is not None and self._placeholders.get(id(parameter)) is parameter.grad
+
+    def _remove_placeholders(self) -> None:
+        """Remove the zeros of parameters that no worker has used, unless the loop has written to them."""
+        if self._placeholders:
+            for parameter in filter(self._has_placeholder, self._parameters):
+                if parameter.grad is not None and not parameter.grad.to_dense().any():
+                    parameter.grad = None
+            self._placeholders.clear()
 
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
@@ -210,6 +247,7 @@ class OptimizerLoop:
         """
         if self._exchanged:
             return
+        self._warn_of_skipped_step()
         self.finish_step()
         self._unmark()
         self._before_exchange(self)
@@ -245,12 +283,27 @@ class OptimizerLoop:
         now = self.find_statistics().values()
         return torch.cat([flat[:0], *((old - new.to(flat)).reshape(-1) for old, new in zip(before, now, strict=True))])
 
+    def _warn_of_skipped_step(self) -> None:
+        """Warn once if the loop often reads gradients, and then computes new ones instead of making a step."""
+        if self._has_warned_of_skip or self.name not in _OWN_GRADIENTS or not self._request.is_update:
+            return
+        self._skipped += 1
+        if self._skipped >= max(3, self.steps / 3):  # a loop may skip a bad step now and then
+            self._has_warned_of_skip = True
+            warnings.warn(
+                "the loop often reads gradients and computes new ones without `optimizer.step()` in between, which"
+                f" `{self.name}` counts as a step, so it may synchronise there; unless it skips steps on purpose,"
+                " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`",
+                QuorateWarning,
+                stacklevel=2,
+            )
+
     def _flatten_gradients(self) -> Tensor:
         """Return the gradients (d,), followed by the changes of the running statistics."""
         flat, parts, missing = self.flat, [], []
         for (name, parameter), view in zip(self.trained.items(), self._views, strict=False):
             gradient = parameter.grad
-            if gradient is None:
+            if gradient is None or self._has_placeholder(parameter):
                 missing.append(name)
             parts.append(torch.zeros_like(view) if gradient is None else get_local(gradient).to_dense())
         joined = torch.cat([*(each.reshape(-1).to(flat) for each in parts), self._flatten_statistics()])
@@ -263,14 +316,21 @@ class OptimizerLoop:
                 if parameter.grad is not None:
                     parameter.grad.zero_()
             return
+        self._sparse.clear()
         missing = find_marked(self.layout, result)
         for (name, parameter), view in zip(self.trained.items(), self.layout.views(result).values(), strict=False):
+            if name in missing and self._has_placeholder(parameter):
+                continue  # the loop may be reading it
+            self._placeholders.pop(id(parameter), None)
             if not parameter.requires_grad or name in missing:
                 parameter.grad = None
+            elif parameter.grad is not None and parameter.grad.is_sparse:
+                parameter.grad.copy_(view.to(parameter).to_sparse(parameter.grad.sparse_dim()))
+                self._sparse.append(parameter)
             elif isinstance(self.optimizer, torch.optim.SparseAdam):
                 parameter.grad = view.to(parameter).to_sparse(1)
             else:
-                if parameter.grad is None or parameter.grad.is_sparse:
+                if parameter.grad is None:
                     parameter.grad = torch.empty_like(parameter)
                 get_local(parameter.grad).copy_(view)
 
@@ -281,6 +341,11 @@ class OptimizerLoop:
             with torch.enable_grad():
                 loss = closure()
         self.exchange()
+        self._remove_placeholders()
+        if not isinstance(self.optimizer, torch.optim.SparseAdam):  # as on workers that had no gradient
+            for parameter in self._sparse:
+                parameter.grad = None if parameter.grad is None else parameter.grad.to_dense()
+        self._sparse.clear()
         if not self._request.is_update:
             for parameter in self._parameters:
                 parameter.grad = None

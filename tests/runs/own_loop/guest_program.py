@@ -182,6 +182,72 @@ def several_optimizers_and_parameters_outside_the_model_are_trained_as_by_ddp():
     torch.testing.assert_close(run(False), run(True))
 
 
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.unused = nn.Parameter(torch.ones(2))
+        self.experts = nn.ModuleList(nn.Linear(6, 3) for _ in range(3))
+        self.choice = 0
+
+    def forward(self, x):
+        self.choice += 1 + dist.get_rank()
+        return self.experts[self.choice % 3](x)
+
+
+@case
+def gradients_that_only_other_workers_have_are_unscaled_and_clipped_as_by_ddp():
+    def run(with_ddp, scales):
+        model = Experts()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.1)
+        scaler = torch.amp.GradScaler("cpu", init_scale=64.0, enabled=scales)
+        called = DistributedDataParallel(model, find_unused_parameters=True) if with_ddp else model
+        with nullcontext() if with_ddp else quorate.distributed(model, optimizer):
+            for step in range(4):
+                optimizer.zero_grad(set_to_none=step < 3)
+                for _ in range(1 + step // 2):
+                    scaler.scale(compute_loss(called, step)).backward()
+                if not scales:
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                scaler.step(optimizer)
+                scaler.update()
+        assert model.unused.grad is None
+        return model
+
+    for scales in (False, True):
+        assert_same(run(False, scales), run(True, scales), exact=False)
+
+
+@case
+def sparse_gradients_are_unscaled_as_by_ddp():
+    def run(with_ddp):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(9, 4, sparse=True), nn.Linear(4, 1))
+        optimizer, scaler = torch.optim.SGD(model.parameters(), 0.1), torch.amp.GradScaler("cpu", init_scale=64.0)
+        called = DistributedDataParallel(model) if with_ddp else model
+        with nullcontext() if with_ddp else quorate.distributed(model, optimizer):
+            for step in range(3):
+                optimizer.zero_grad()
+                for _ in range(1 + step % 2):
+                    scaler.scale(called(torch.tensor([step, 4 + dist.get_rank()])).square().mean()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+        return model
+
+    assert_same(run(False), run(True), exact=False)
+
+
+@case
+def reading_gradients_twice_in_a_local_step_is_reported():
+    model, optimizer = create()
+    loop = quorate.distributed(model, optimizer, "local_sgd", period=2)
+    with pytest.warns(QuorateWarning, match="counts as a step"), loop:  # noqa: PT031
+        for step in range(4):
+            compute_loss(model, step).backward()
+            model[0].weight.grad.norm()
+        optimizer.step()
+
+
 SETTINGS = (
     ("diloco", {"period": 4}),
     ("diloco", {"period": 2, "fragments": 2, "codec": {"name": "top_k", "ratio": 0.3}}),
