@@ -57,8 +57,20 @@ def join_processes(device: torch.device, new_device: str, timeout: float) -> Ite
         with _use_existing_group(device, timeout) as node:
             yield node
     else:
-        with group(new_device, timeout) as node, separate_streams(node):
+        with group(new_device, timeout) as node, _report_errors(node), separate_streams(node):
             yield node
+
+
+@contextmanager
+def _report_errors(node: ProcessNode) -> Iterator[None]:
+    """Tell the other processes of an error within this context, so that their errors name the cause."""
+    assert node.heartbeats is not None
+    try:
+        yield
+    except Exception as error:
+        with suppress(RuntimeError):
+            node.heartbeats.post(failed=f"{type(error).__name__}: {error}")
+        raise
 
 
 @contextmanager
@@ -70,11 +82,8 @@ def _use_existing_group(device: torch.device, timeout: float) -> Iterator[Proces
     node = ProcessNode(store=store, device=device, timeout=timeout)
     assert node.heartbeats is not None
     try:
-        yield node
-    except Exception as error:
-        with suppress(RuntimeError):
-            node.heartbeats.post(failed=f"{type(error).__name__}: {error}")
-        raise
+        with _report_errors(node):
+            yield node
     finally:
         with suppress(RuntimeError):  # the store ends with rank 0
             node.close()

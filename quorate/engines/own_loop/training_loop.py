@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from types import TracebackType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +26,8 @@ from quorate.engines.own_loop.wrappers import find_ddp_wrappers, silence_ddp, un
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 
-_COMPARISONS = itertools.count()
+_COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
+"""Numbers the comparisons of steps. Each node begins anew, because an error may leave the processes' counts unequal."""
 
 
 class DistributedLoop:
@@ -258,7 +260,8 @@ class DistributedLoop:
         for loop in self._loops:
             loop.finish_step()
         own = sum(loop.steps for loop in self._loops)
-        steps = self._node.compare_with_peers(f"{what or 'the end of the loop'} ({next(_COMPARISONS)})", own)
+        number = next(_COMPARISONS.setdefault(self._node, itertools.count()))
+        steps = self._node.compare_with_peers(f"{what or 'the end of the loop'} ({number})", own)
         if len(set(steps.values())) > 1:
             counts = ", ".join(
                 f"rank {rank} made {'more' if count is None else count}" for rank, count in sorted(steps.items())

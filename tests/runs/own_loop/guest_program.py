@@ -430,6 +430,19 @@ def an_error_leaves_the_group_and_the_optimizer_usable():
     dist.barrier()
 
 
+@case
+def a_loop_works_after_an_error_that_only_one_process_had_at_the_end():
+    model, optimizer = create()
+    with pytest.raises(KeyError), quorate.distributed(model, optimizer) as loop:  # noqa: PT012
+        if dist.get_rank():  # stands for a wait that has failed
+            loop._node.compare_with_peers = lambda *_: {}["failed"]
+        else:
+            raise KeyError
+    with quorate.distributed(model, optimizer, timeout=20):
+        train(model, optimizer, range(2))
+    assert_replicated(model)
+
+
 def main():
     torch.set_num_threads(1)
     warnings.simplefilter("error", QuorateWarning)
