@@ -166,6 +166,9 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
             f"`{name}` can't run in your own loop",
             f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
         )
+    if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
+        known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
+        raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", suggestion(unknown[0], known))
     given: dict[str, Any] = {"optimizer": _OPTIMIZER, "steps": 1 << 62}
     for key, kind in kinds.items():
         if key in settings:
@@ -176,8 +179,5 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
             raise RecipeError(f"`{name}` needs `{key}`, the number of steps between two synchronisations", f"{key}=8")
         elif key not in given:
             given[key] = _build_part(kind, schema.DEFAULTS[kind])
-    if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
-        known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
-        raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", suggestion(unknown[0], known))
     table = {"name": name, **{key: value for key, value in settings.items() if key not in given}}
     return registry.build("program", table, given, Path.cwd())

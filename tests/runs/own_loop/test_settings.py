@@ -40,6 +40,7 @@ def test_a_program_and_its_parts_may_be_tables():
     ("program", "settings", "message"),
     [
         ("diloco", {}, "needs `period`.*\nhint: period=8"),
+        ("diloco", {"perod": 3}, "no setting `perod`.*\n.*`period`"),
         ("local_sgd", {"period": 0}, "at least 1"),
         ("local_sgd", {"period": 2.5}, "whole number"),
         ("local_sgd", {"period": 2, "overlapp": 1}, "no setting `overlapp`.*\n.*overlap"),
