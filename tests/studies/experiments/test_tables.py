@@ -34,7 +34,7 @@ def test_files_hold_means_with_deviations_or_all_runs(tmp_path, monkeypatch):
     ]
     assert found.frame()["accuracy"].to_list() == [*BAD, *GOOD]
     assert repr(found).startswith("=b is better than a")
-    assert "<td>=b</td>" in found._repr_html_()
+    assert ">=b</td>" in found._repr_html_()
 
 
 def test_files_say_what_their_spread_and_their_verdicts_are(tmp_path):
