@@ -6,6 +6,7 @@ import re
 import socket
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
@@ -18,6 +19,8 @@ from quorate.network.background import describe, place_of
 from quorate.network.http_server import PublicServer
 
 _BLOCK = 1 << 16  # bytes
+_CHUNK_LINE = 256  # bytes of the line before a chunk, or of a trailer
+_TRAILERS = 32
 
 
 class Refused(Exception):
@@ -33,6 +36,8 @@ class RequestHandler(BaseHTTPRequestHandler):
 
     max_body: ClassVar[int] = 0
     """The largest body that `read_body` accepts, in bytes."""
+    takes_chunks: ClassVar[bool] = False
+    """Whether `read_body` accepts `Transfer-Encoding: chunked`."""
     keep_alive: ClassVar[bool] = False
     """Whether a connection may carry more than one request."""
     common_headers: ClassVar[Mapping[str, str]] = {}
@@ -64,6 +69,10 @@ class RequestHandler(BaseHTTPRequestHandler):
         """Send the response to a refused request."""
         raise NotImplementedError
 
+    def response_headers(self, status: HTTPStatus) -> Mapping[str, str]:
+        """Return the headers that are added to the response to this request."""
+        return self.common_headers
+
     def length_refusal(self, length: str | None) -> Refused:
         """Return the refusal of a `Content-Length` that is too large, or (None) missing, repeated or invalid."""
         if length is None:
@@ -74,17 +83,28 @@ class RequestHandler(BaseHTTPRequestHandler):
 
     def read_body(self) -> bytes:
         """Read the request's body, after checking its length."""
-        length = self._stated_length()
+        encodings = [each.strip().lower() for each in self.headers.get_all("Transfer-Encoding", [])]
+        is_chunked = self.takes_chunks and encodings == ["chunked"] and "Content-Length" not in self.headers
+        length = "0" if is_chunked else self._stated_length()
         if len(length) > 18 or int(length) > self.max_body:
             raise self.length_refusal(length)
         if self._awaits_continue:
             super().handle_expect_100()
             self.wfile.flush()
-        body = self.rfile.read(int(length))
-        if len(body) < int(length):
-            raise ConnectionError("the connection was closed")
+        body = self._read_chunks() if is_chunked else self._read_exactly(int(length))
         self._has_unread_body = False
         return body
+
+    def require_client(self) -> None:
+        """Raise a ConnectionError if the client has closed the connection, which must be one without TLS."""
+        timeout = self.connection.gettimeout()
+        self.connection.settimeout(0)
+        try:
+            with suppress(BlockingIOError):
+                if not self.connection.recv(1, socket.MSG_PEEK):
+                    raise ConnectionError("the connection was closed")
+        finally:
+            self.connection.settimeout(timeout)
 
     def send(self, status: HTTPStatus, kind: str, content: bytes, headers: Mapping[str, str] = {}) -> None:
         """Send a response with the media type `kind`."""
@@ -175,6 +195,33 @@ class RequestHandler(BaseHTTPRequestHandler):
             raise self.length_refusal(None)
         return str(length)
 
+    def _read_exactly(self, length: int) -> bytes:
+        content = self.rfile.read(length)
+        if len(content) < length:
+            raise ConnectionError("the connection was closed")
+        return content
+
+    def _read_chunks(self) -> bytes:
+        """Read a body in the chunked coding of RFC 9112, section 7.1; each size is checked before its chunk is read."""
+        body, malformed = bytearray(), Refused(HTTPStatus.BAD_REQUEST, "the chunks of the request are malformed")
+        while True:
+            line = re.fullmatch(rb"([0-9A-Fa-f]{1,16})[ \t]*(;[^\r\n]*)?\r\n", self.rfile.readline(_CHUNK_LINE))
+            if line is None:
+                raise malformed
+            if not (size := int(line[1], 16)):
+                break
+            if len(body) + size > self.max_body:
+                raise self.length_refusal(f"at least {len(body) + size}")
+            body += self._read_exactly(size)
+            if self._read_exactly(2) != b"\r\n":
+                raise malformed
+        for _ in range(_TRAILERS):
+            if (trailer := self.rfile.readline(_CHUNK_LINE)) == b"\r\n":
+                return bytes(body)
+            if not trailer.endswith(b"\r\n"):
+                break
+        raise malformed
+
     def _discard_body(self) -> None:
         """Read some of an unwanted body before closing, since most clients read the response only after sending."""
         self.wfile.flush()
@@ -193,7 +240,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             own["Allow"] = ", ".join(self.methods(self.path.partition("?")[0])).replace("GET", "GET, HEAD")
         if self.close_connection or self._has_unread_body or not self.keep_alive:
             own["Connection"] = "close"  # with this header, `send_header` sets `close_connection`
-        for name, value in {**own, **self.common_headers, **headers}.items():
+        for name, value in {**own, **self.response_headers(status), **headers}.items():
             self.send_header(name, value)
         self.end_headers()
 
