@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 import time
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from quorate.cli.declarations import Command
+from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.options import RunFolder, err_console
 from quorate.cli.predict import Whose
 from quorate.core.errors import RecipeError
@@ -39,8 +41,19 @@ def generate(
         typer.Option(metavar="URL", help="Let `quorate serve` at this address write; it may use several machines."),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the texts.")] = False,
+    api_key_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A file with the key of --server. Default: the variable QUORATE_API_KEY, or no key.",
+            show_default=False,
+        ),
+    ] = None,
+    device: Device = None,
+    threads: Threads = None,
 ) -> None:
     """Write texts with the language model of a run: each prompt and what follows it, or the answers alone."""
+    from quorate.serving.endpoint.access import read_key
     from quorate.serving.language import model as language_model
     from quorate.serving.language.client import text_from
     from quorate.tasks.language.documents import Message
@@ -48,7 +61,18 @@ def generate(
 
     if server is not None and client is not None:
         raise RecipeError("a server has one model, and no clients' own ones", "leave out --client")
-    model = None if server is not None else language_model.load(run, client)
+    if server is not None and (device is not None or threads is not None):
+        raise RecipeError(
+            "with --server, this machine computes nothing", "give --device and --threads to quorate serve"
+        )
+    if server is None and api_key_file is not None:
+        raise RecipeError("--api-key-file is for --server", "leave it out")
+    model, api_key = None, None
+    if server is None:
+        chosen = set_up_device(device, threads)
+        model = language_model.load(run, client).to(chosen)
+    else:
+        api_key = read_key(api_key_file)
     for note in () if model is None else model.generation_notes:
         err_console.print(note, markup=False)
     sampling = Sampling(max_tokens, temperature, top_p, seed, [each for each in stop or () if each])
@@ -56,7 +80,7 @@ def generate(
     for prompt in prompts or [sys.stdin.read()]:
         if model is None:
             assert server is not None
-            pieces = text_from(server, run.resolve().name, prompt, chat, sampling)
+            pieces = text_from(server, run.resolve().name, prompt, chat, sampling, api_key)
         else:
             tokens = model.tokens.question([Message("user", prompt)]) if chat else model.tokens.encode(prompt)
             if len(tokens) >= model.context:

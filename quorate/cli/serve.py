@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli.declarations import Command
+from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
 from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, shown
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
+    from quorate.serving.endpoint.access import Access
     from quorate.serving.endpoint.roles import Running
 
 _HTTP = "127.0.0.1:8000"
@@ -47,7 +49,7 @@ def serve(
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help=f"The HTTP endpoint, without authentication. Default: {_HTTP}; of edge, cloud and worker, none.",
+            help=f"The HTTP endpoint, without TLS. Default: {_HTTP}; of edge, cloud and worker, none.",
             show_default=False,
         ),
     ] = None,
@@ -99,12 +101,31 @@ def serve(
     ] = None,
     data: Data = None,
     allow_host: AllowHost = None,
+    allow_origin: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="URL",
+            help="A web page that may send requests (CORS), such as http://localhost:3000; `*`: all. May be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    api_key_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A file with the key that HTTP requests must have. Default: the variable QUORATE_API_KEY, or no key.",
+            show_default=False,
+        ),
+    ] = None,
+    device: Device = None,
+    threads: Threads = None,
 ) -> None:
     """Answer requests with the model of a run until Ctrl-C: POST /predict, GET /health, GET /metrics.
 
     A language model speaks OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
     """
     from quorate.network.allowed_hosts import parse_names
+    from quorate.serving.endpoint.access import Access, read_key
     from quorate.serving.endpoint.roles import NextSettings
     from quorate.serving.endpoint.start import Asked, running
     from quorate.serving.tiers.batching import BatchSettings
@@ -117,6 +138,14 @@ def serve(
         raise RecipeError("a personal model is served as a whole", "leave out --as, or --client")
     if role is not None:
         require_installed()
+    address = http or (_HTTP if role in (None, Role.DEVICE, Role.LEADER) else None)
+    of_http = {"allow-host": parse_names(allow_host or ()), "allow-origin": allow_origin, "api-key-file": api_key_file}
+    if address is None and (named := [name for name, value in of_http.items() if value]):
+        raise RecipeError(f"--{named[0]} is for the HTTP endpoint, and this role has none", f"--http {_HTTP}")
+    access = Access(None if address is None else read_key(api_key_file), allow_origin or ())
+    if "*" in access.origins and not access.needs_key:
+        _log("every web page that a browser opens can use the model: --allow-origin is `*`, and there is no API key")
+    has_tiers = role in (Role.DEVICE, Role.EDGE, Role.CLOUD)  # which compute on the CPU only
     following = None if invitation is None else NextSettings(invitation, cut, codec, timeout, fastest)
     asked = Asked(
         run,
@@ -130,13 +159,11 @@ def serve(
         invitation=invitation,
         timeout=timeout,
         log=_log,
+        device=set_up_device("cpu" if has_tiers and device in (None, "auto") else device, threads),
     )
-    has_http = role in (None, Role.DEVICE, Role.LEADER)
-    if parse_names(allow_host or ()) and not (http or has_http):
-        raise RecipeError("--allow-host is for the HTTP endpoint, and this role has none", f"--http {_HTTP}")
     with _stopped_by_ctrl_c(), ExitStack() as stack:
         served = stack.enter_context(running(asked))
-        _announce(stack, served, http or (_HTTP if has_http else None), allow_host or ())
+        _announce(stack, served, address, allow_host or (), access)
         if shown():
             from quorate.cli import serving_table
 
@@ -166,7 +193,9 @@ def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed:
         raise RecipeError(f"--as {role.value} needs --{needed}", made if needed == "identity" else invited)
 
 
-def _announce(stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str]) -> None:
+def _announce(
+    stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str], access: Access
+) -> None:
     """Begin to answer HTTP, and print where this tier listens."""
     from quorate.serving.endpoint import http_endpoint
 
@@ -174,11 +203,13 @@ def _announce(stack: ExitStack, running: Running, http: str | None, allowed_host
         out_console.print(f"{running.role}: listening for other machines at {running.address}", markup=False)
     if http is not None:
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)
-        url = stack.enter_context(http_endpoint.listening(http, endpoint, running.handler, allowed_hosts))
+        url = stack.enter_context(http_endpoint.listening(http, endpoint, running.handler, allowed_hosts, access))
         paths = {path: how for path, how in running.handler.routes.items() if running.service or path != "/predict"}
         out_console.print(
             f"{running.role}: {url}  ({', '.join(f'{how} {path}' for path, how in paths.items())})", markup=False
         )
+        if access.needs_key:
+            _log("requests need the API key")
 
 
 @contextmanager

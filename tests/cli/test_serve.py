@@ -20,6 +20,11 @@ from tests.commands import refusal, started
         (["--cut", "2"], "--cut is not for the whole model\nhint: --as device"),
         (["--as", "cloud", "--identity", "net", "--codec", "int8"], "--codec is not for --as cloud"),
         (["--as", "device", "--identity", "net"], "--identity is not for --as device\nhint: --as cloud"),
+        (["--allow-origin", "example.org"], "--allow-origin takes SCHEME://HOST[:PORT]"),
+        (["--as", "cloud", "--identity", "net", "--allow-origin", "*"], "--allow-origin is for the HTTP endpoint"),
+        (["--api-key-file", "none"], "the file of --api-key-file can't be read"),
+        (["--device", "gpu"], "--device takes cpu, cuda, cuda:N or auto; got `gpu`"),
+        (["--device", "cuda:99"], "--device is cuda:99, but PyTorch finds"),
         ([], "is not a run folder"),
     ],
 )

@@ -1,7 +1,7 @@
 """An HTTP endpoint for predictions: POST /predict, GET /health and GET /metrics, all of which answer in JSON.
 
-It has no authentication and no TLS, and so listens on this machine only, unless it is told otherwise. It refuses
-requests of other web pages; see `quorate.network.allowed_hosts`.
+It has no TLS, and so listens on this machine only, unless it is told otherwise. It refuses requests of other web pages;
+see `quorate.network.allowed_hosts`. `Access` adds an API key, and names the pages that are allowed.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from quorate.network.http_handler import Refused as Refused
 from quorate.network.http_handler import RequestHandler
 from quorate.network.http_server import LimitedServer, in_background
 from quorate.serving.endpoint import request_body
+from quorate.serving.endpoint.access import OPEN, Access
 from quorate.serving.endpoint.service import Overdue, Prediction, Service
 from quorate.serving.tiers.batching import Busy
 
@@ -47,6 +48,7 @@ class Endpoint(NamedTuple):
 class _Server(LimitedServer):
     endpoint: Endpoint
     hosts: AllowedHosts
+    access: Access
 
 
 class Handler(RequestHandler):
@@ -55,7 +57,7 @@ class Handler(RequestHandler):
     routes: ClassVar[Mapping[str, str]] = {"/predict": "POST", "/health": "GET", "/metrics": "GET"}
     """The method of each path."""
     server: _Server
-    timeout, max_body, keep_alive = _IDLE, MAX_BODY, True
+    timeout, max_body, keep_alive, takes_chunks = _IDLE, MAX_BODY, True, True
     wbufsize, disable_nagle_algorithm = -1, True  # a response leaves in one piece, without delay
     error_statuses: ClassVar = {
         Busy: HTTPStatus.SERVICE_UNAVAILABLE,
@@ -64,29 +66,59 @@ class Handler(RequestHandler):
     }
 
     def check_sender(self) -> None:
-        """Refuse a foreign `Host` or `Origin`."""
+        """Refuse a foreign `Host` or `Origin`, and a wrong API key."""
         self.server.hosts.require_host(self.headers)
-        self.server.hosts.require_origin(self.headers)
+        if self.server.access.allowed_origin(self.headers) is None:
+            try:
+                self.server.hosts.require_origin(self.headers)
+            except Refused as refused:
+                origin = self.headers["Origin"][:100]
+                hint = f"if that page may use the model, start the server with --allow-origin {origin}"
+                raise Refused(refused.status, refused.problem, "; ".join(filter(None, [refused.hint, hint]))) from None
+        # Browsers send no key with OPTIONS, and neither do the health checks of load balancers.
+        if self.command != "OPTIONS" and self.path.partition("?")[0] != "/health":
+            self.server.access.require_key(self.headers)
+
+    def response_headers(self, status: HTTPStatus) -> Mapping[str, str]:
+        """Return the headers of CORS and of authentication."""
+        headers = getattr(self, "headers", None)  # a malformed request has none
+        own = {} if headers is None else self.server.access.cors_headers(headers)
+        return own | ({"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {})
+
+    def find_method(self, path: str) -> str | None:
+        """Return the method of a path; None if there is no such path."""
+        return self.routes.get(path)
+
+    def takes_options(self) -> bool:
+        """Return whether OPTIONS is answered."""
+        return bool(self.server.access.origins)
 
     def methods(self, path: str) -> Sequence[str]:
-        """Return the method of a path in `routes`."""
-        return (self.routes[path],) if path in self.routes else super().methods(path)
+        """Return the methods of a path."""
+        method = self.find_method(path)
+        return [*([method] if method else super().methods(path)), *(["OPTIONS"] if self.takes_options() else [])]
 
     def route(self, method: str, path: str) -> None:
         """Check a request against `routes`, and pass it to `respond`."""
         body = self.read_body() if method == "POST" else b""
-        if path not in self.routes:
+        if method == "OPTIONS":  # also of an unknown path, so that a page can read the error of its request
+            allowed = ", ".join(self.methods(path))
+            self.send(HTTPStatus.OK, "text/plain", b"", {"Allow": allowed, "Access-Control-Allow-Methods": allowed})
+        elif self.find_method(path) is None:
             known = ", ".join(f"{how} {where}" for where, how in self.routes.items())
             raise Refused(HTTPStatus.NOT_FOUND, f"there is no {path[:100]}", known)
-        self.respond(path, body)
+        else:
+            self.respond(path, body)
 
     def respond(self, path: str, body: bytes) -> None:
         """Answer a request for one of the paths."""
-        result = self._result(path, body)
-        if path == "/health" and (problem := background.failures()):
-            self.answer(HTTPStatus.SERVICE_UNAVAILABLE, {**result, "status": "failed", "problem": problem})
-        else:
-            self.answer(HTTPStatus.OK, result)
+        result, status = self._result(path, body), HTTPStatus.OK
+        if path == "/health":
+            if problem := background.failures():
+                result, status = {**result, "status": "failed", "problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE
+            if not self.server.access.has_key(self.headers):
+                result = {"status": result.get("status", "ok")}
+        self.answer(status, result)
 
     def _result(self, path: str, body: bytes) -> Mapping[str, Any]:
         endpoint = self.server.endpoint
@@ -127,7 +159,11 @@ def described(answer: Prediction) -> dict[str, Any]:
 
 @contextmanager
 def listening(
-    address: str, endpoint: Endpoint, handler: type[Handler] = Handler, allowed_hosts: Sequence[str] = ()
+    address: str,
+    endpoint: Endpoint,
+    handler: type[Handler] = Handler,
+    allowed_hosts: Sequence[str] = (),
+    access: Access = OPEN,
 ) -> Iterator[str]:
     """Answer requests while the context lasts, and yield the URL.
 
@@ -135,6 +171,7 @@ def listening(
         address: HOST:PORT; port 0 takes a free one.
         handler: of requests.
         allowed_hosts: Further names under which the endpoint is reached, as NAME or NAME:PORT.
+        access: The API key, and the web pages that may send requests.
 
     Raises:
         QuorateError: if that is not possible.
@@ -146,5 +183,6 @@ def listening(
     except OSError as error:
         raise RunError(f"can't listen at {address}: {error.strerror}", "another --http, e.g. 127.0.0.1:8080") from error
     server.endpoint, server.hosts = endpoint, AllowedHosts.for_programs(host, server.server_name, named)
+    server.access = access
     with in_background(server):
         yield f"http://{format_address(host, server.server_port)}"

@@ -103,17 +103,21 @@ def _digest(final: Final) -> str:
 
 
 @contextmanager
-def whole(run: Path, data: Path | None, client: int | None, settings: BatchSettings) -> Iterator[Running]:
+def whole(
+    run: Path, data: Path | None, client: int | None, settings: BatchSettings, device: str = "cpu"
+) -> Iterator[Running]:
     """Serve the whole model; see `final_model.load` for the arguments and errors."""
     final = final_model.load_for_inputs(run, data, client)
+    digest = _digest(final)
+    final.module.to(device)
 
     def compute(x: Tensor) -> Answer:
         with torch.no_grad():
-            return Answer(logits(apply(final.module, x)), ("server",) * len(x))
+            return Answer(logits(apply(final.module, x.to(device))).cpu(), ("server",) * len(x))
 
     service = Service(final, compute, settings)
     try:
-        yield Running("server", run, _digest(final), service.latencies, service.waiting, service)
+        yield Running("server", run, digest, service.latencies, service.waiting, service)
     finally:
         service.close()
 

@@ -28,6 +28,7 @@ class Asked:
         invitation: the bundle of `quorate federation invite`.
         timeout: seconds after which another machine computes what one has not answered.
         log: receives lines about other machines.
+        device: The device that computes, such as "cpu" or "cuda:0".
     """
 
     run: Path
@@ -41,6 +42,7 @@ class Asked:
     invitation: Path | None = None
     timeout: float = 1.0
     log: Callable[[str], None] = lambda text: None
+    device: str = "cpu"
 
 
 def running(asked: Asked) -> AbstractContextManager[Running]:
@@ -54,7 +56,9 @@ def running(asked: Asked) -> AbstractContextManager[Running]:
         found: AbstractContextManager[Running] = own.running(asked)
         return found
     if asked.role is None:
-        return roles.whole(asked.run, asked.data, asked.client, asked.settings)
+        return roles.whole(asked.run, asked.data, asked.client, asked.settings, asked.device)
+    if asked.device != "cpu" and asked.role in ("device", "edge", "cloud"):
+        raise RecipeError(f"--as {asked.role} computes on the CPU only", "leave out --device, or --as")
     if asked.role == "device":
         assert asked.following is not None
         return roles.device(asked.run, asked.data, asked.following, asked.settings, asked.log)

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
-from queue import SimpleQueue
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 
 import torch
 
@@ -19,30 +20,58 @@ from quorate.network.background import start_thread
 from quorate.tasks.language.generation import Computer, Continuation, Sampling
 from quorate.tasks.language.model import LanguageModel
 
+_CHECK_EVERY = 0.05  # seconds of waiting for a token, after which the reader checks whether it is still wanted
+
+
+class Stopping(RunError):
+    """A text is not finished, because the server is stopping."""
+
+    def __init__(self, problem: str = "the server is stopping", hint: str | None = None) -> None:
+        super().__init__(problem, hint)
+
 
 class _Asked:
-    """A text that somebody waits for."""
+    """A text that somebody waits for.
+
+    Attributes:
+        is_alone: Whether it shares no more steps, because one that it shared has failed.
+    """
 
     def __init__(self, text: Continuation) -> None:
         self.text, self.tokens, self.left = text, SimpleQueue[int | QuorateError | None](), False
+        self.is_alone = False
 
 
-class _Tokens(Iterator[int]):
-    """The tokens of a text, which is written on only while somebody may read them."""
+class TokenStream(Iterator[int]):
+    """The tokens of a text, which is written on only while somebody may read them.
 
-    def __init__(self, asked: _Asked) -> None:
-        self._asked = asked
+    Attributes:
+        text: The text, which has the scores of all tokens that were read.
+        read: The tokens that were read.
+    """
+
+    def __init__(self, asked: _Asked, check: Callable[[], None]) -> None:
+        self._asked, self._check, self.text, self.read = asked, check, asked.text, list[int]()
 
     def __next__(self) -> int:
-        found = self._asked.tokens.get()
-        if isinstance(found, QuorateError):
-            raise found
-        if found is None:
-            raise StopIteration
-        return found
+        while not self._asked.left:
+            self._check()
+            with suppress(Empty):
+                found = self._asked.tokens.get(timeout=_CHECK_EVERY)
+                if isinstance(found, int):
+                    self.read.append(found)
+                    return found
+                self.close()
+                if found is not None:
+                    raise found
+        raise StopIteration
+
+    def close(self) -> None:
+        """Stop computing the text."""
+        self._asked.left = True
 
     def __del__(self) -> None:
-        self._asked.left = True
+        self.close()
 
 
 class Batches:
@@ -53,25 +82,33 @@ class Batches:
     """
 
     def __init__(self, model: LanguageModel, computer: Computer, most: int = 32) -> None:
-        self._model, self._computer, self._most = model, computer, most
+        self._model, self._computer, self.most = model, computer, most
         self._waiting, self._under_way = deque[_Asked](), list[_Asked]()
         self._changed, self._closed, self._count = threading.Condition(), False, 0
         self._thread = start_thread(self._work, "text generation")
 
-    def tokens_after(self, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
+    def tokens_after(
+        self, prompt: Sequence[int], sampling: Sampling, check: Callable[[], None] = lambda: None
+    ) -> TokenStream:
         """Return the tokens that follow a prompt, up to the one that ends the text; they are computed from now on.
+
+        Args:
+            check: A function that is called again and again while the tokens are read; it may raise to end that.
 
         Raises:
             QuorateError: while they are read, if the model fails.
         """
         with self._changed:
             if self._closed:
-                raise RunError("the server is stopping")
+                raise Stopping
             self._count += 1
             asked = _Asked(Continuation(self._model, self._count, prompt, sampling))
-            self._waiting.append(asked)
-            self._changed.notify()
-        return _Tokens(asked)
+            if asked.text.over:
+                asked.tokens.put(None)
+            else:
+                self._waiting.append(asked)
+                self._changed.notify()
+        return TokenStream(asked, check)
 
     def close(self) -> None:
         """End what is under way."""
@@ -87,7 +124,9 @@ class Batches:
                     self._changed.wait()
                 if self._closed:
                     break
-                joins = self._waiting.popleft() if self._waiting and len(self._under_way) < self._most else None
+                while self._waiting and self._waiting[0].left:
+                    self._waiting.popleft()
+                joins = self._waiting.popleft() if self._waiting and len(self._under_way) < self.most else None
             if joins is not None:
                 self._under_way.append(joins)
             for together in self._steps():
@@ -96,31 +135,45 @@ class Batches:
                 self._under_way.remove(each)
                 self._computer.forget(each.text.text)
         for each in (*self._waiting, *self._under_way):
-            each.tokens.put(RunError("the server is stopping"))
+            each.tokens.put(Stopping())
 
     def _steps(self) -> list[list[_Asked]]:
         """Return the texts that share a step; prompts are computed alone, so that they don't depend on others."""
-        prompts = [[each] for each in self._under_way if len(each.text.new) > 1]
-        others = [each for each in self._under_way if len(each.text.new) == 1]
-        return [*prompts, *([others] if others else [])]
+        alone = [[each] for each in self._under_way if len(each.text.new) > 1 or each.is_alone]
+        others = [each for each in self._under_way if len(each.text.new) == 1 and not each.is_alone]
+        return [*alone, *([others] if others else [])]
 
     def _step(self, asked: Sequence[_Asked]) -> None:
-        """Compute the next token of some texts."""
+        """Compute the next token of some texts; a failure ends only the text that has caused it."""
         live = [each for each in asked if not (each.text.over or each.left)]
         if not live:
             return
-        tokens = torch.tensor([token for each in live for token in each.text.new])
         try:
-            logits = self._computer.logits(tokens, [each.text.rows for each in live])
-            found = [each.text.add(row) for each, row in zip(live, logits, strict=True)]
+            if len(live) == 1:
+                logits = [live[0].text.compute(self._computer)]
+            else:
+                tokens = torch.tensor([token for each in live for token in each.text.new])
+                logits = list(self._computer.logits(tokens, [each.text.rows for each in live]))
         except Exception as error:
-            problem = error if isinstance(error, QuorateError) else RunError(f"the model failed: {short(error)}")
             for each in live:
-                each.text.over = True
-                each.tokens.put(problem)
+                if len(live) == 1:
+                    _fail(each, error)
+                else:  # any of them may be the cause
+                    each.is_alone = True
+                    each.text.restart()
             return
-        for each, token in zip(live, found, strict=True):
+        for each, its in zip(live, logits, strict=True):
+            try:
+                token = each.text.add(its)
+            except Exception as error:
+                _fail(each, error)
+                continue
             if token is not None:
                 each.tokens.put(token)
             if each.text.over:
                 each.tokens.put(None)
+
+
+def _fail(asked: _Asked, error: Exception) -> None:
+    asked.text.over = True
+    asked.tokens.put(error if isinstance(error, QuorateError) else RunError(f"the model failed: {short(error)}"))

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from quorate.core.errors import RunError
+from quorate.serving.generation.batches import Stopping
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Rows
@@ -171,13 +171,19 @@ class Chain:
     # Texts
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
+        return self._ends.compute(self._compute_blocks(tokens, rows), rows, self._blocks)
+
+    def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
+        return self._ends.compute(self._compute_blocks(tokens, [rows]), [rows], self._blocks, outputs=rows.tokens)
+
+    def _compute_blocks(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         for text, start, _ in rows:
             if start == 0:
                 self.forget(text)
         hidden = self._ends.compute(tokens, rows, 0, 0)
         for stage in self.stages:
             hidden = self._through(stage, hidden, rows)
-        return self._ends.compute(hidden, rows, self._blocks)
+        return hidden
 
     def forget(self, text: int) -> None:
         with self._changed:
@@ -203,7 +209,7 @@ class Chain:
                 if found is not None:
                     return found
                 if self._closed:
-                    raise RunError("the server is stopping")
+                    raise Stopping
                 behind = self._behind(stage)
                 if behind is None:
                     self._changed.wait(0.05)

@@ -1,17 +1,18 @@
 """An HTTP endpoint for a language model, as programs for OpenAI's API expect it.
 
-POST /v1/completions continues texts, POST /v1/chat/completions answers, GET /v1/models names the model.
+POST /v1/completions continues texts, POST /v1/chat/completions answers, GET /v1/models[/NAME] names the model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing
 from http import HTTPStatus
 from itertools import chain
 from typing import Any, ClassVar
+from urllib.parse import unquote
 
 from quorate.core.files import to_json
-from quorate.core.registry import short
 from quorate.serving.endpoint import http_endpoint
 from quorate.serving.language.completions import CHATS, TEXTS, Completions, Refused
 
@@ -33,28 +34,41 @@ class _Handler(http_endpoint.Handler):
         "/metrics": "GET",
     }
 
+    def find_method(self, path: str) -> str | None:
+        """Return the method of a path, which may be that of a single model."""
+        return "GET" if path.startswith(f"{MODELS}/") else super().find_method(path)
+
+    def takes_options(self) -> bool:
+        """Return True: some programs probe a server with OPTIONS."""
+        return True
+
     def respond(self, path: str, body: bytes) -> None:
         """Answer a valid request."""
-        if path == MODELS:
-            self.answer(HTTPStatus.OK, self.completions.models())
-        elif path not in (TEXTS, CHATS):
-            super().respond(path, body)
-        else:
-            try:
-                found = self.completions.reply(path, body)
-                if isinstance(found, Mapping):
-                    self.answer(HTTPStatus.OK, found)
-                else:
-                    first = next(found)  # before the response begins, so that an error has its status
-                    self.send_events(_events(chain([first], found)))
-            except Refused as refused:
-                self.answer(refused.status, refused.content())
+        try:
+            if path.startswith(MODELS):
+                name = unquote(path[len(MODELS) + 1 :])
+                self.answer(HTTPStatus.OK, self.completions.describe_model(name) if name else self.completions.models())
+            elif path in (TEXTS, CHATS):
+                self._send_reply(self.completions.reply(path, body, self.require_client))
+            else:
+                super().respond(path, body)
+        except Refused as refused:
+            self.answer(refused.status, refused.content())
+
+    def _send_reply(self, reply: Mapping[str, Any] | Generator[Mapping[str, Any]]) -> None:
+        if isinstance(reply, Mapping):
+            self.answer(HTTPStatus.OK, reply)
+            return
+        with closing(reply):  # ends the computation if a part can't be sent
+            first = next(reply)  # before the response begins, so that an error has its status
+            self.send_events(_events(chain([first], reply)))
 
     def refuse(self, refused: http_endpoint.Refused) -> None:
         """Answer a request that is refused by its header, or its path."""
         self.close_connection = True
         hint = "" if refused.hint is None else f"; {refused.hint}"
-        self.answer(refused.status, Refused(refused.status, f"{refused.problem}{hint}").content())
+        code = "invalid_api_key" if refused.status == HTTPStatus.UNAUTHORIZED else None
+        self.answer(refused.status, Refused(refused.status, f"{refused.problem}{hint}", code=code).content())
 
 
 def _events(parts: Iterator[Mapping[str, Any]]) -> Iterator[str]:
@@ -62,5 +76,5 @@ def _events(parts: Iterator[Mapping[str, Any]]) -> Iterator[str]:
     try:
         yield from map(to_json, parts)
         yield "[DONE]"
-    except (RuntimeError, ValueError) as error:  # of torch
-        yield to_json(Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the model failed: {short(error)}").content())
+    except Refused as refused:
+        yield to_json(refused.content())

@@ -30,6 +30,7 @@ def running(asked: Asked) -> Iterator[Running]:
     if asked.role is None:
         whole = model.load(asked.run, asked.client)
         digest = run_folder.sha256(*whole.state_dict().values())
+        whole.to(asked.device)
         with _answering(asked, whole, OneMachine(whole)) as completions:
             yield _running(asked, "server", digest, completions)
     elif asked.role == "leader":
@@ -78,6 +79,7 @@ def _leader(asked: Asked) -> Iterator[Running]:
     model.require_divisible(asked.run, part)
     if part.blocks != len(placement.units):
         raise DataError(f"`{asked.run / plan.FILE}` has other units than the model", "make it again: quorate place")
+    part.to(asked.device)
     chain, digest = Chain(part, name, stages_of(placement), asked.timeout, asked.log), model.digest(asked.run)
     port = LeaderPort(chain, held, digest, part.width, own, asked.timeout)
     with (
@@ -99,7 +101,7 @@ def _worker(asked: Asked) -> Iterator[Running]:
 
     assert asked.invitation is not None
     digest = model.digest(asked.run)
-    load: Callable[[Held], LanguageModel] = lambda held: model.load_part(asked.run, held)  # noqa: E731
+    load: Callable[[Held], LanguageModel] = lambda held: model.load_part(asked.run, held).to(asked.device)  # noqa: E731
     worker = Worker(ClientIdentity.load(asked.invitation), digest, load, asked.log)
     try:
         yield Running("worker", asked.run, digest, Latencies(), lambda: 0, wait=worker.run)

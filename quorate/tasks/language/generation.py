@@ -2,40 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+import copy
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
+from quorate.core.errors import RunError
 from quorate.core.prng import Rand
 from quorate.tasks.language.generation_config import make_processor
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Cache, Part, Rows
-from quorate.tasks.language.tokens import Tokens
+from quorate.tasks.language.sampling import Sampling as Sampling
+from quorate.tasks.language.sampling import Score, choose_token, penalize_occurrences, penalize_repetition, score_tokens
 
 _AT_ONCE = 2048  # tokens of a prompt
+_SCORED_AT_ONCE = 256  # tokens of a prompt whose logits are all needed
 _BEFORE = 8  # tokens, with which the first new ones are decoded: some begin with a blank only after others
-
-
-@dataclass(frozen=True)
-class Sampling:
-    """How tokens are chosen.
-
-    Args:
-        max_tokens: how many, at most.
-        temperature: 0 for the likeliest; the higher, the more surprising.
-        top_p: only of the likeliest ones whose probabilities reach this sum.
-        seed: of the random choice; equal seeds give equal texts.
-        stop: texts that end it, and are left out.
-    """
-
-    max_tokens: int = 128
-    temperature: float = 1.0
-    top_p: float = 1.0
-    seed: int = 0
-    stop: Sequence[str] = ()
 
 
 class Written(NamedTuple):
@@ -58,6 +42,9 @@ class Computer(Protocol):
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Return the logits (texts, tokens) of what follows texts, of which the last tokens are given."""
 
+    def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
+        """Return the logits (n, vocabulary) after each of the last n tokens of one text."""
+
     def forget(self, text: int) -> None:
         """Free the memory of a text."""
 
@@ -69,17 +56,22 @@ class OneMachine:
         self._model, self._caches = model, dict[int, Cache]()
         self._device = next(model.parameters()).device
 
-    def compute(self, x: Tensor, rows: Sequence[Rows], begin: int = 0, end: int | None = None) -> Tensor:
-        """Compute some of the blocks; see `LanguageModel.compute`."""
+    def compute(
+        self, x: Tensor, rows: Sequence[Rows], begin: int = 0, end: int | None = None, outputs: int = 1
+    ) -> Tensor:
+        """Compute some of the blocks; see `LanguageModel.compute`, and `Part.outputs`."""
         for text, start, _ in rows:
             if start == 0 or text not in self._caches:
                 self._caches[text] = Cache()
-        parts = [Part(self._caches[text] if text else None, start, count) for text, start, count in rows]
+        parts = [Part(self._caches[text] if text else None, start, count, outputs) for text, start, count in rows]
         with torch.inference_mode():
             return self._model.compute(x.to(self._device), parts, begin, end).float().cpu()
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         return self.compute(tokens, rows)
+
+    def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
+        return self.compute(tokens, [rows], outputs=rows.tokens)
 
     def forget(self, text: int) -> None:
         self._caches.pop(text, None)
@@ -93,15 +85,32 @@ class Continuation:
 
     Attributes:
         new: the tokens that the model has to see next.
+        scores: The scores of the new tokens, if `sampling.logprobs` is set.
+        prompt_scores: The scores of the prompt's tokens but the first, if `sampling.scores_prompt` is set.
+        first_cut: The number of new tokens that were chosen before the model lost sight of the text's beginning; None
+            as long as it sees all.
+
+    Raises:
+        ValueError: if a prompt is to be scored that is longer than the context.
     """
 
     def __init__(self, model: LanguageModel, text: int, prompt: Sequence[int], sampling: Sampling) -> None:
         self.text, self._sampling, self._model = text, sampling, model
         self._generator = Rand(sampling.seed).fold("generation").generator()
-        self._written, self._count, self.over = list(prompt) or [model.tokens.end], 0, False
-        config = model.generation_config
+        self._written, self._count = list(prompt) or [model.tokens.end], 0
+        self.over = sampling.max_tokens == 0 and not sampling.scores_prompt
+        self.scores, self.prompt_scores = list[Score](), list[Score]()
+        self.first_cut: int | None = None
+        config, self._penalty = model.generation_config, sampling.repetition_penalty
+        if config is not None and self._penalty is not None:  # it replaces the model's own
+            config = copy.copy(config)
+            config.repetition_penalty, self._penalty = self._penalty, None
         self._process = None if config is None else make_processor(config, len(self._written), sampling.max_tokens)
-        self._begin(len(self._written) if model.keeps_prompt and len(self._written) <= model.context else None)
+        fits = len(self._written) <= model.context
+        if sampling.scores_prompt and not fits:
+            raise ValueError(f"a prompt of {len(prompt)} tokens can't be scored in a context of {model.context}")
+        keeps_prompt = model.keeps_prompt or sampling.scores_prompt or sampling.logprobs is not None
+        self._begin(len(self._written) if keeps_prompt and fits else None)
 
     def _begin(self, seen: int | None = None) -> None:
         """Have the model see the last tokens of the text anew.
@@ -112,54 +121,85 @@ class Continuation:
         context, switch = self._model.context, self._model.rope_switch
         room = min(self._sampling.max_tokens - self._count, context // 2)
         self._start, self._rest = 0, self._written[-(seen or max(1, context - room)) :]
-        self._go_on(max(_AT_ONCE, switch + 1) if switch is not None and len(self._rest) > switch else _AT_ONCE)
+        if len(self._rest) < len(self._written) and self.first_cut is None:
+            self.first_cut = self._count
+        self._go_on(switch + 1 if switch is not None and len(self._rest) > switch else 0)
 
-    def _go_on(self, count: int) -> None:
+    def _go_on(self, least: int = 0) -> None:
+        count = max(least, _SCORED_AT_ONCE if self._scores_prompt else _AT_ONCE)
         self.new, self._rest = self._rest[:count], self._rest[count:]
+
+    def restart(self) -> None:
+        """Compute the keys and values again, since a failed step may have left them incomplete."""
+        if self._scores_prompt:
+            self.prompt_scores.clear()
+        self._begin(self._start + len(self.new) + len(self._rest))
+
+    @property
+    def _scores_prompt(self) -> bool:
+        return self._sampling.scores_prompt and not self._count
 
     @property
     def rows(self) -> Rows:
         """The place of the new tokens."""
         return Rows(self.text, self._start, len(self.new))
 
+    def compute(self, computer: Computer) -> Tensor:
+        """Return the logits that `add` needs, computed without other texts."""
+        if self._scores_prompt:
+            return computer.all_logits(torch.tensor(self.new), self.rows)
+        return computer.logits(torch.tensor(self.new), [self.rows])[0]
+
     def add(self, logits: Tensor) -> int | None:
-        """Return the next token, by the logits (tokens,) after the new ones; None in the middle of a long prompt."""
+        """Return the next token; None in the middle of a long prompt, or if no token is wanted.
+
+        Args:
+            logits: The logits (vocabulary,) after the new tokens; of a prompt that is scored, those after each of
+                them, (n, vocabulary).
+
+        Raises:
+            RunError: if the logits are not finite.
+        """
+        every, sampling = logits.reshape(-1, logits.shape[-1]), self._sampling
+        if not every.amax(dim=1).isfinite().all():
+            raise RunError("the model's logits are NaN or infinite", "its training may have diverged")
+        if self._scores_prompt and (targets := self._written[self._start + 1 : self._start + 1 + len(self.new)]):
+            self.prompt_scores += score_tokens(every[: len(targets)], targets, sampling.logprobs or 0)
         self._start += len(self.new)
         if self._rest:
-            self._go_on(_AT_ONCE)
+            self._go_on()
             return None
-        if self._process is not None:
-            logits = self._process(self._written, logits)
-        token = _chosen(logits, self._sampling, self._generator)
+        if sampling.max_tokens == 0:
+            self.over = True
+            return None
+        token = choose_token(self._apply_penalties(every[-1]), sampling, self._generator)
+        if sampling.logprobs is not None:
+            self.scores += score_tokens(every[-1:], [token], sampling.logprobs)
         self._written.append(token)
         self._count += 1
         self.new = [token]
-        self.over = token in self._model.tokens.ends or self._count >= self._sampling.max_tokens
+        self.over = token in self._model.tokens.ends or self._count >= sampling.max_tokens
         if self._start >= self._model.context:
             self._begin()
         elif self._start == self._model.rope_switch:  # the keys in the cache are of no use any more
             self._begin(self._start + 1)
         return token
 
+    def _apply_penalties(self, logits: Tensor) -> Tensor:
+        if self._process is not None:
+            logits = self._process(self._written, logits)
+        if self._penalty is not None:
+            logits = penalize_repetition(logits, self._written, self._penalty)
+        return penalize_occurrences(logits, self._written[len(self._written) - self._count :], self._sampling)
+
 
 def tokens_after(model: LanguageModel, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
     """Yield the tokens that follow a prompt, up to the one that ends the text."""
     computer, text = OneMachine(model), Continuation(model, 1, prompt, sampling)
     while not text.over:
-        token = text.add(computer.logits(torch.tensor(text.new), [text.rows])[0])
+        token = text.add(text.compute(computer))
         if token is not None:
             yield token
-
-
-def _chosen(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> int:
-    if sampling.temperature <= 0:
-        return int(logits.argmax())
-    likely = (logits / sampling.temperature).softmax(dim=0)
-    if sampling.top_p < 1:
-        order = likely.sort(descending=True)
-        before = order.values.cumsum(0) - order.values
-        likely[order.indices[before >= sampling.top_p]] = 0
-    return int(torch.multinomial(likely, 1, generator=generator))
 
 
 def text_after(
@@ -170,10 +210,10 @@ def text_after(
     Args:
         tokens: its tokens; None: they are computed here.
     """
-    decoder, held, count = _Decoder(model.tokens, prompt), "", 0
+    decoder, held, count = Decoder(model.tokens.decode, prompt), "", 0
     for token in tokens_after(model, prompt, sampling) if tokens is None else tokens:
         count += 1
-        if token in model.tokens.ends:
+        if token in model.tokens.ends or (sampling.stop and _is_special_stop(model, token, sampling.stop)):
             yield Written(held + decoder.rest(), count, "stop")
             return
         held += decoder.add(token)
@@ -186,17 +226,22 @@ def text_after(
     yield Written(held + decoder.rest(), count, "length")
 
 
+def _is_special_stop(model: LanguageModel, token: int, stops: Sequence[str]) -> bool:
+    """Return whether a stop text names a special token, which the decoded text does not show."""
+    return model.tokens.spell([token]) in stops and not model.tokens.decode([token])
+
+
 def _begun(text: str, stops: Sequence[str]) -> int:
     """Return how many of the last characters may begin a text that ends it."""
     longest = min(len(text), max(map(len, stops), default=1) - 1)
     return next((n for n in range(longest, 0, -1) if any(each.startswith(text[-n:]) for each in stops)), 0)
 
 
-class _Decoder:
-    """Decodes tokens one by one, as soon as their characters are complete."""
+class Decoder:
+    """Decodes the tokens after a prompt one by one, as soon as their characters are complete."""
 
-    def __init__(self, tokens: Tokens, prompt: Sequence[int]) -> None:
-        self._tokens, self._written = tokens, list(prompt[-_BEFORE:])
+    def __init__(self, decode: Callable[[Sequence[int]], str], prompt: Sequence[int]) -> None:
+        self._decode, self._written = decode, list(prompt[-_BEFORE:])
         self._begin, self._done = 0, len(self._written)
 
     def add(self, token: int) -> str:
@@ -213,5 +258,5 @@ class _Decoder:
         return self._new()
 
     def _new(self) -> str:
-        before = self._tokens.decode(self._written[self._begin : self._done])
-        return self._tokens.decode(self._written[self._begin :])[len(before) :]
+        before = self._decode(self._written[self._begin : self._done])
+        return self._decode(self._written[self._begin :])[len(before) :]

@@ -96,10 +96,10 @@ def make_stand_in(part: Any) -> Any:
 def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Part]) -> Tensor:
     """Return the logits (texts, vocabulary) after the new tokens (rows,) of texts, one text after the other."""
     taken = inspect.signature(_without_adapters(model).forward).parameters
-    last_only = {"logits_to_keep": 1} if "logits_to_keep" in taken else {}
     found, name = list[Tensor](), _find_cache_argument(model)
     for part, new in zip(parts, x.split([each.tokens for each in parts]), strict=True):
         assert part.cache is not None
+        last_only = {"logits_to_keep": part.outputs} if "logits_to_keep" in taken else {}
         held: Any = part.cache.past
         text, past = (new, None) if held is None else (torch.cat([held[0], new]), held[1])
         if path.way == "plain":
@@ -112,8 +112,8 @@ def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Pa
             output = model(input_ids=new[None], use_cache=True, **{name: past}, **positions, **last_only)
             past = getattr(output, name)
         part.cache.past = text, past
-        found.append(output.logits[0, -1])
-    return torch.stack(found)
+        found.append(output.logits[0, -part.outputs :])
+    return torch.cat(found)
 
 
 def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:

@@ -8,6 +8,7 @@ section 3.2 (selective batching).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
@@ -54,11 +55,13 @@ class Part(NamedTuple):
             depend on the number of rows.
         start: the position of the first one.
         tokens: their number.
+        outputs: The number of last tokens for which the output layer computes logits.
     """
 
     cache: Cache | None
     start: int
     tokens: int
+    outputs: int = 1
 
 
 class Held(NamedTuple):
@@ -95,8 +98,9 @@ def positions(parts: Sequence[Part]) -> Tensor:
 
 
 def last_rows(parts: Sequence[Part]) -> Tensor:
-    """Return the number of the last row of each part."""
-    return torch.tensor([each.tokens for each in parts]).cumsum(0) - 1
+    """Return the numbers of the rows that get logits: the last `outputs` of each part."""
+    ends = accumulate(each.tokens for each in parts)
+    return torch.tensor([row for each, end in zip(parts, ends, strict=True) for row in range(end - each.outputs, end)])
 
 
 def attention(
@@ -118,7 +122,7 @@ def attention(
     if len(parts) == 1 and parts[0].cache is not None:
         return _of_one(*parts[0].cache.add(block, keys, values), query, scale, window)
     found, begin = torch.zeros_like(query), 0
-    for cache, _, count in parts:
+    for cache, _, count, _ in parts:
         rows = slice(begin, begin + count)
         if cache is not None:
             all_keys, all_values = cache.add(block, keys[:, rows], values[:, rows])

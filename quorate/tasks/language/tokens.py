@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import groupby
 from typing import Any, NamedTuple, Protocol
 
@@ -13,6 +15,13 @@ from quorate.tasks.language.formats import Chat, Tokenized
 from quorate.tasks.language.long_texts import encode_in_windows
 from quorate.tasks.language.messages import ANSWERS as ANSWERS
 from quorate.tasks.language.messages import REASONING, Message, UnsupportedChat
+from quorate.tasks.language.tool_calls import ToolCallParser
+
+_PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
+_BYTE_OF = {chr(each): each for each in _PRINTABLE} | {
+    chr(256 + number): each for number, each in enumerate(sorted(set(range(256)) - set(_PRINTABLE)))
+}
+"""The byte that each character stands for in a byte-level vocabulary, such as GPT-2's."""
 
 
 class Piece(NamedTuple):
@@ -51,6 +60,9 @@ class Tokens(Protocol):
     def spell(self, tokens: Sequence[int]) -> str:
         """Return the text of tokens, with the special ones."""
 
+    def token_bytes(self, token: int) -> bytes:
+        """Return the UTF-8 bytes of a token within a text, which may be a part of a character."""
+
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
         """Return the tokens of a chat, of which the answers are learnt, and sentences for `Remarks.add`.
 
@@ -63,6 +75,17 @@ class Tokens(Protocol):
 
     def question(self, messages: Sequence[Message]) -> list[int]:
         """Return a chat to which the model has to add an answer."""
+
+    def encode_question(self, chat: Chat) -> list[int]:
+        """Return what `question` does, for a chat that may have tools, calls and their results.
+
+        Raises:
+            UnsupportedChat: if the model would not see the calls or their results.
+        """
+
+    @property
+    def tool_call_parser(self) -> ToolCallParser:
+        """The parser of the model's calls of tools; raises UnsupportedChat if there is none."""
 
     def save_pretrained(self, folder: str) -> Any:
         """Write what other programs need to cut texts alike."""
@@ -98,6 +121,9 @@ class Bytes:
     def spell(self, tokens: Sequence[int]) -> str:
         return b"".join(bytes([each]) if each < self.end else b"<end>" for each in tokens).decode("utf-8", "replace")
 
+    def token_bytes(self, token: int) -> bytes:
+        return bytes([token]) if token < self.end else b"<end>"
+
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
         if any("tool_calls" in each.extra for each in chat.messages):
             raise UnsupportedChat("a `gpt` has no way to write calls of tools", "use a pretrained model that has")
@@ -116,6 +142,14 @@ class Bytes:
 
     def question(self, messages: Sequence[Message]) -> list[int]:
         return [*(token for piece in self.chat(messages) for token in piece.tokens), *self.encode(f"{ANSWERS}\n")]
+
+    def encode_question(self, chat: Chat) -> list[int]:
+        self.encode_chat(chat)  # refuses calls of tools
+        return self.question(chat.messages)
+
+    @property
+    def tool_call_parser(self) -> ToolCallParser:
+        raise UnsupportedChat("a `gpt` has no chat template with tools", "use a pretrained model that has")
 
     def save_pretrained(self, folder: str) -> None:
         """Write nothing: it has no settings."""
@@ -152,6 +186,7 @@ class Pretrained:
         self.ends = frozenset(ends)
         probe = tokenizer("a", return_special_tokens_mask=True)
         added = [*probe["special_tokens_mask"], 0]
+        self._letter = [token for token, special in zip(probe["input_ids"], added, strict=False) if not special]
         self._before = list(probe["input_ids"][: added.index(0)])
         self._after = list(probe["input_ids"][len(self._before) + added.count(0) - 1 :])
         if self._after[-1:] == [self.end]:  # a text that ends with it can't be continued; a document gets it anyway
@@ -181,6 +216,17 @@ class Pretrained:
 
     def spell(self, tokens: Sequence[int]) -> str:
         return str(self._tokenizer.decode(list(tokens), clean_up_tokenization_spaces=False))
+
+    def token_bytes(self, token: int) -> bytes:
+        before = self.spell(self._letter)  # at the beginning of a text, some tokenizers drop a token's blank
+        text = self.spell([*self._letter, token])[len(before) :]
+        if "\ufffd" in text:
+            piece = self._tokenizer.convert_ids_to_tokens(token)
+            if fallback := re.fullmatch("<0x([0-9A-F]{2})>", piece):
+                return bytes.fromhex(fallback[1])
+            if all(each in _BYTE_OF for each in piece):
+                return bytes(_BYTE_OF[each] for each in piece)
+        return text.encode()
 
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
         """Return the tokens of `apply_chat_template`, of which each answer is learnt with the token that closes it."""
@@ -236,6 +282,17 @@ class Pretrained:
     def question(self, messages: Sequence[Message]) -> list[int]:
         chat, given = Chat(messages), [each.to_dict() | {"content": each.content or ""} for each in messages]
         return list(self._template.apply(chat, given, add_generation_prompt=True, return_dict=False, **_QUIET))
+
+    def encode_question(self, chat: Chat) -> list[int]:
+        if not chat.tools and not any(each.role == "tool" or "tool_calls" in each.extra for each in chat.messages):
+            return self.question(chat.messages)
+        # `write` finds the form of calls that the template expects, and refuses a chat of which it drops a part.
+        given = self._template.write(chat._replace(messages=[each._replace(learnt=False) for each in chat.messages]))
+        return list(self._template.apply(chat, given.messages, add_generation_prompt=True, return_dict=False, **_QUIET))
+
+    @cached_property
+    def tool_call_parser(self) -> ToolCallParser:
+        return ToolCallParser(self._tokenizer, self._template)
 
     def save_pretrained(self, folder: str) -> None:
         self._tokenizer.save_pretrained(folder)

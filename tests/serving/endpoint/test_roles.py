@@ -84,7 +84,7 @@ def test_predictions_over_http_have_the_bits_of_predict(run):
         (("GET", "/predict"), 405, "does not take GET"),
         (("POST", "/predicts", "{}"), 404, "there is no /predicts"),
         (("POST", "/predict", "{}"), 400, "there is no `x`"),
-        (("POST", "/predict", iter([b"{}"])), 411, "does not state its length"),
+        (("POST", "/predict", iter([b"{", b"}"])), 400, "there is no `x`"),
         (("POST", "/predict", b" " * (http_endpoint.MAX_BODY + 1)), 413, "more than 16777216"),
     ],
 )

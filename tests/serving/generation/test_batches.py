@@ -54,6 +54,19 @@ def test_a_text_that_nobody_reads_is_not_written_on(model):
     batches.close()
 
 
+@pytest.mark.parametrize("bad", [([999], Sampling(5)), ([97], Sampling(5, min_p=2))])
+def test_a_text_that_fails_in_a_shared_step_fails_alone(model, bad):
+    computer = Counts(model)
+    batches, asked = Batches(model, computer), ([97, 98], Sampling(40, seed=1))
+    good, failing = batches.tokens_after(*asked), batches.tokens_after(*bad)
+    computer.begin.set()
+    with pytest.raises(RunError, match="the model failed"):
+        list(failing)
+    assert list(good) == list(tokens_after(model, *asked))
+    assert max(computer.shared) == 2
+    batches.close()
+
+
 def test_a_failure_is_told_and_the_next_text_is_written(model):
     computer = OneMachine(model)
     batches, logits = Batches(model, computer), computer.logits

@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 import time
 import urllib.error
 import urllib.request
 
 import pytest
+import torch
 
+from quorate.serving.endpoint.access import Access
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
-from quorate.serving.language.completions import Completions, _Request
+from quorate.serving.language.completions import Completions
 from quorate.serving.language.endpoint import handler
+from quorate.serving.language.request import Request
+from tests.commands import until
+from tests.network.test_http_handler import ask
 from tests.tasks.language.test_generation import Says
 
+HELLO = [{"role": "user", "content": "Hello"}]
+TOOLS = [{"type": "function", "function": {"name": "weather"}}]
 
-@pytest.fixture
+
+@pytest.fixture(scope="module")
 def completions():
     return Completions(Says("one two END three"), "mine", 8)
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def url(completions):
     with listening("127.0.0.1:0", Endpoint(None, dict, dict), handler(completions)) as found:
         yield found
@@ -71,7 +80,21 @@ def test_a_streamed_answer_comes_in_parts_that_end_with_done(url):
         ("completions", {"prompt": "a", "temperature": -1}, 400, "temperature"),
         ("completions", {"prompt": [1.5]}, 400, "prompt"),
         ("completions", {"prompt": [300]}, 400, "prompt"),
-        ("completions", {"prompt": "a", "logprobs": 3}, 400, "logprobs"),
+        ("completions", {"prompt": "a", "logprobs": 21}, 400, "logprobs"),
+        ("completions", {"prompt": "a", "stop": [1]}, 400, "stop"),
+        ("completions", {"prompt": "a", "min_p": float("nan")}, 400, "min_p"),
+        ("completions", {"prompt": "a", "best_of": 2}, 400, "best_of"),
+        ("completions", {"prompt": "a", "typical_p": 0.5}, 400, "typical_p"),
+        ("completions", {"prompt": "a", "stream_options": {"other": 1}}, 400, "stream_options"),
+        ("completions", {"prompt": ["a", "b" * 65], "stream": True}, 400, "prompt"),
+        ("completions", {"prompt": ["a"] * 33, "n": 128}, 400, "prompt"),
+        ("completions", {}, 400, "prompt"),
+        ("chat/completions", {"messages": HELLO * 9}, 400, "messages"),
+        ("chat/completions", {"messages": HELLO, "top_logprobs": 2}, 400, "top_logprobs"),
+        ("chat/completions", {"messages": HELLO, "echo": True}, 400, "echo"),
+        ("chat/completions", {"messages": HELLO, "tools": TOOLS}, 400, "tools"),
+        ("chat/completions", {"messages": HELLO, "tool_choice": "required"}, 400, "tool_choice"),
+        ("chat/completions", {"messages": [{"role": "assistant", "tool_calls": TOOLS}]}, 400, "messages"),
         ("completions", {"prompt": "a", "stream": True, "n": 0}, 400, "n"),
         ("chat/completions", {"messages": [{"role": "user"}]}, 400, "messages"),
         ("chat/completions", {"messages": []}, 400, "messages"),
@@ -85,14 +108,14 @@ def test_an_error_has_the_form_that_programs_read(url, path, content, status, pa
     assert error["message"]
 
 
-def test_several_requests_are_answered_at_once_and_too_many_are_refused(url, completions):
+def test_several_requests_are_answered_at_once_and_too_many_are_refused(url, completions, monkeypatch):
     all_there, found, compute = threading.Event(), [], completions.model.compute
 
     def waits(*given):
         assert all_there.wait(60)
         return compute(*given)
 
-    completions.model.compute = waits
+    monkeypatch.setattr(completions.model, "compute", waits)
     threads = [threading.Thread(target=lambda: found.append(post(url, "completions", prompt="a")[0])) for _ in range(8)]
     for each in threads:
         each.start()
@@ -120,9 +143,111 @@ def test_the_openai_package_reads_all_replies(url):
             client.completions.create(model="other", prompt="a")
         with pytest.raises(openai.BadRequestError):
             client.completions.create(model="mine", prompt="a", temperature=-1)
+        assert client.models.retrieve("mine").id == "mine"
+        with pytest.raises(openai.NotFoundError):
+            client.models.retrieve("other/model")
+        with pytest.raises(openai.BadRequestError) as refused:
+            client.completions.create(model="mine", prompt="a" * 65)
+        assert refused.value.code == "context_length_exceeded"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("failure", [lambda: 1 / 0, lambda: torch.full((1, 257), torch.nan)])
+def test_a_failure_of_the_model_is_an_error_also_within_a_stream(url, completions, monkeypatch, failure):
+    openai, compute = pytest.importorskip("openai"), completions.model.compute
+    monkeypatch.setattr(
+        completions.model, "compute", lambda *given: failure() if given[1][0].start else compute(*given)
+    )
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0) as client:
+        with pytest.raises(openai.InternalServerError):
+            client.chat.completions.create(model="mine", messages=HELLO, temperature=0)
+        with client.chat.completions.create(model="mine", messages=HELLO, temperature=0, stream=True) as parts:
+            assert [next(parts).choices[0].delta.content for _ in range(2)] == ["", "o"]
+            with pytest.raises(openai.APIError, match="the model"):
+                next(parts)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        {"stop": [*(f"#{each}" for each in range(99)), " END"]},
+        {"temperature": 1, "top_p": 0, "max_tokens": 7},
+        {"temperature": 1, "top_p": 1e-60, "max_tokens": 7},
+        {"temperature": 1e-40, "max_tokens": 7},
+        {"temperature": 1e-300, "max_tokens": 7},
+        {"max_tokens": 7, "best_of": 1, "logit_bias": {}, "logprobs": False, "top_k": -1, "other": None},
+    ],
+)
+def test_extreme_and_neutral_values_are_accepted(url, content):
+    reply = json.loads(post(url, "completions", prompt="a", **content)[1])
+    assert (reply["choices"][0]["text"], reply.get("notes")) == ("one two", None)
+
+
+def test_what_is_not_used_is_named_in_the_reply(url):
+    messages = [HELLO[0] | {"name": "Ada"}]
+    reply = json.loads(post(url, "chat/completions", messages=messages, user="a", max_completion_tokens=2)[1])
+    assert [each.split("`")[1] for each in reply["notes"]] == ["user", "max_tokens", "name"]
+    reply = json.loads(post(url, "completions", prompt="a" * 64, max_tokens=2)[1])
+    assert "did not see the beginning of the prompt" in reply["notes"][0]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_nothing_is_computed_for_a_client_that_has_left(url, completions, monkeypatch, stream):
+    steps, has_left = [], threading.Event()
+
+    def compute(x, parts, *_):
+        steps.append(len(parts))
+        assert has_left.wait(60)
+        return torch.eye(257)[[97] * len(parts)]
+
+    monkeypatch.setattr(completions.model, "compute", compute)
+    body = json.dumps({"model": "mine", "prompt": "a", "n": 128, "max_tokens": 1 << 16, "stream": stream}).encode()
+    with socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2]))) as client:
+        client.sendall(b"POST /v1/completions HTTP/1.1\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        until(lambda: steps)
+    until(lambda: not completions.waiting())
+    has_left.set()
+    assert post(url, "completions", prompt="a", max_tokens=2)[0] == 200
+    assert steps == [1, 1, 1]
+
+
+def test_a_body_may_come_in_chunks_within_the_limit(url):
+    def send(body):
+        return ask(url, "POST", "/v1/completions", "Transfer-Encoding: chunked", body=body)[0]
+
+    assert send(b'10;a=b\r\n{"model":"mine",\r\n1C\r\n"prompt":"a","max_tokens":1}\r\n0\r\nA: b\r\n\r\n') == 200
+    assert send(b"1\r\n{\r\n1000000\r\n") == 413
+    assert [send(each) for each in (b"-1\r\n", b"0x1\r\n", b"1\r\n{}\r\n", b"0\r\n" + b"A: b\r\n" * 40)] == [400] * 4
+
+
+def test_a_key_is_required_and_only_allowed_pages_can_read_replies(completions, url):
+    access, endpoint = Access("secret", ["https://Chat.example:443/"]), Endpoint(None, lambda: {"run": "a"}, dict)
+    key, page = "Authorization: Bearer secret", "Origin: https://chat.example"
+    with listening("127.0.0.1:0", endpoint, handler(completions), access=access) as own:
+        for wrong in ([], [key + "s"], [key[:-1]], ["Authorization: Basic secret"], ["Authorization: Bearer é"]):
+            status, headers, content = ask(own, "GET", "/v1/models", page, *wrong)
+            assert (status, json.loads(content)["error"]["code"]) == (401, "invalid_api_key")
+            assert headers["Access-Control-Allow-Origin"] == "https://chat.example"
+            assert b"secre" not in content
+        assert [ask(own, *each)[0] for each in (("GET", "/metrics"), ("POST", "/v1/completions"))] == [401, 401]
+        assert ask(own, "GET", "/v1/models", page, key)[0] == 200
+        assert [json.loads(ask(own, "GET", "/health", *each)[2]) for each in ([], [key])] == [
+            {"status": "ok"},
+            {"run": "a"},
+        ]
+        status, headers, _ = ask(
+            own, "OPTIONS", "/v1/completions", page, "Access-Control-Request-Headers: authorization"
+        )
+        assert (status, headers["Access-Control-Allow-Headers"]) == (200, "authorization")
+        assert "POST" in headers["Access-Control-Allow-Methods"]
+        for server, method in ((own, "OPTIONS"), (own, "GET"), (url, "OPTIONS")):
+            status, headers, content = ask(server, method, "/v1/models", "Origin: https://other.example", key)
+            assert (status, headers.get("Access-Control-Allow-Origin")) == (403, None)
+            assert b"--allow-origin https://other.example" in content
+    assert ask(url, "OPTIONS", "/v1/completions")[1]["Allow"] == "POST, OPTIONS"
 
 
 def test_each_choice_of_a_seeded_request_has_a_repeatable_seed_of_its_own():
-    first, second = ([_Request(model="mine", seed=7).sampling(n, 16).seed for n in range(3)] for _ in range(2))
+    first, second = ([Request(model="mine", seed=7).make_sampling(n, 16).seed for n in range(3)] for _ in range(2))
     assert first == second
     assert len(set(first)) == 3

@@ -2,9 +2,11 @@
 
 import json
 import threading
+import urllib.request
 from dataclasses import replace
 
 import pytest
+import torch
 
 from quorate.core.errors import RecipeError
 from quorate.core.tiers import Tier
@@ -42,10 +44,14 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
             thread.start()
             until(lambda: leader.health()["machines"]["desk"]["connected"])
             with listening("127.0.0.1:0", Endpoint(None, dict, dict), leader.handler) as url:
-                sampling = Sampling(50, seed=1)
+                sampling = Sampling(50, seed=1, top_k=9, presence_penalty=1.0)
                 found = list(text_from(url, run.name, "abc", False, sampling))
+                body = {"model": run.name, "prompt": "abcdefg", "max_tokens": 0, "echo": True, "logprobs": 0}
+                with urllib.request.urlopen(f"{url}/v1/completions", json.dumps(body).encode(), timeout=60) as reply:
+                    scores = json.load(reply)["choices"][0]["logprobs"]["token_logprobs"]
         thread.join()
     whole = model.load(run)
+    assert scores[1:] == pytest.approx((-whole.forward_plain(torch.tensor([list(b"abcdefg")]))[0]).tolist(), abs=1e-5)
     expected = list(text_after(whole, whole.tokens.encode("abc"), sampling))
     assert "".join(each.text for each in found) == "".join(each.text for each in expected)
     assert (found[-1].tokens, found[-1].finish) == (expected[-1].tokens, expected[-1].finish)

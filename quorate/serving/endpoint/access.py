@@ -1,0 +1,109 @@
+"""Who may use an HTTP endpoint: programs with its API key, and the web pages that are allowed by CORS.
+
+Sources: RFC 6750, section 2.1 (bearer tokens); WHATWG, "Fetch", section "CORS protocol".
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import re
+from collections.abc import Sequence
+from email.message import Message
+from http import HTTPStatus
+from pathlib import Path
+
+from quorate.core.errors import RecipeError
+from quorate.network.http_handler import Refused
+
+KEY_VARIABLE = "QUORATE_API_KEY"
+_LONGEST_KEY = 1024  # characters
+_ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?")
+_HEADER_NAMES = re.compile(r"[A-Za-z0-9_, -]+")
+
+
+def read_key(file: Path | None) -> str | None:
+    """Return the API key in a file, or else in the environment; None if there is none.
+
+    Raises:
+        RecipeError: if the file can't be read, or no header could hold the key. The message never shows it.
+    """
+    if file is None:
+        key, source = os.environ.get(KEY_VARIABLE), KEY_VARIABLE
+    else:
+        source = "the file of --api-key-file"  # not its name, which may be the key by mistake
+        try:
+            with file.open(encoding="utf-8-sig", errors="replace") as opened:
+                key = opened.read(2 * _LONGEST_KEY)
+        except OSError as error:
+            raise RecipeError(f"{source} can't be read: {error.strerror}", "--api-key-file FILE") from None
+    if key is not None and not re.fullmatch(f"[!-~]{{1,{_LONGEST_KEY}}}", key := key.strip()):
+        raise RecipeError(
+            f"{source} must hold one key of 1 to {_LONGEST_KEY} ASCII characters without blanks",
+            "openssl rand -hex 32 makes one",
+        )
+    return key
+
+
+class Access:
+    """The API key of an endpoint, of which only a hash is kept, and the origins that may use it.
+
+    Args:
+        key: The key that requests must have; None if they need none.
+        origins: Web pages as SCHEME://HOST[:PORT], or "*" for all.
+
+    Raises:
+        RecipeError: if an origin has another form.
+    """
+
+    def __init__(self, key: str | None = None, origins: Sequence[str] = ()) -> None:
+        self._digest, self.needs_key = _hash(key or ""), key is not None
+        self.origins = frozenset(map(_parse_origin, origins))
+
+    def has_key(self, headers: Message) -> bool:
+        """Return whether a request has the key, or needs none; the time does not depend on how much of it is right."""
+        scheme, _, key = str(headers.get("Authorization", "")).strip().partition(" ")
+        is_right = hmac.compare_digest(_hash(key.strip()), self._digest)
+        return not self.needs_key or (is_right and scheme.lower() == "bearer")
+
+    def require_key(self, headers: Message) -> None:
+        """Raise `Refused` with status 401 unless `has_key`."""
+        if not self.has_key(headers):
+            problem = "the API key is wrong" if "Authorization" in headers else "the request has no API key"
+            raise Refused(HTTPStatus.UNAUTHORIZED, problem, "send the header Authorization: Bearer KEY")
+
+    def allowed_origin(self, headers: Message) -> str | None:
+        """Return the value of `Access-Control-Allow-Origin`; None unless an allowed page has sent the request."""
+        origin, *others = headers.get_all("Origin", [""])
+        if not origin or others:
+            return None
+        return "*" if "*" in self.origins else str(origin) if origin in self.origins else None
+
+    def cors_headers(self, headers: Message) -> dict[str, str]:
+        """Return the headers that let an allowed page send its request and read the response."""
+        found = {"Vary": "Origin"} if self.origins else {}
+        if (origin := self.allowed_origin(headers)) is not None:
+            found |= {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": "Retry-After"}
+            if names := _HEADER_NAMES.fullmatch(str(headers.get("Access-Control-Request-Headers", ""))):
+                found |= {"Access-Control-Allow-Headers": names[0], "Access-Control-Max-Age": "600"}
+        return found
+
+
+def _hash(key: str) -> bytes:
+    return hashlib.sha256(key.encode(errors="replace")).digest()
+
+
+def _parse_origin(text: str) -> str:
+    """Return an origin as browsers send it: in lower case, and without the default port."""
+    origin = text.lower().removesuffix("/")
+    if origin != "*" and not _ORIGIN.fullmatch(origin):
+        raise RecipeError(
+            f"--allow-origin takes SCHEME://HOST[:PORT] without a path, or `*`; got `{text}`",
+            "--allow-origin http://localhost:3000",
+        )
+    return origin.removesuffix({"http": ":80", "https": ":443"}.get(origin.partition(":")[0], ""))
+
+
+OPEN = Access()
+"""No key, and no other web pages."""
