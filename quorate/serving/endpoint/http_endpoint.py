@@ -28,7 +28,10 @@ MAX_BODY = 1 << 24
 """Bytes of a request, at most, and of the array in it."""
 _CONNECTIONS = 512
 _IDLE = 30.0  # seconds after which a silent connection is closed
-_BUSY = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+_BUSY = (
+    b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n"
+    b"Connection: close\r\n\r\n%s"
+)
 
 
 class Endpoint(NamedTuple):
@@ -56,6 +59,8 @@ class Handler(RequestHandler):
 
     routes: ClassVar[Mapping[str, str]] = {"/predict": "POST", "/health": "GET", "/metrics": "GET"}
     """The method of each path."""
+    busy: ClassVar[Mapping[str, Any]] = {"error": "there are too many connections"}
+    """The reply to a connection beyond the limit."""
     server: _Server
     timeout, max_body, keep_alive, takes_chunks = _IDLE, MAX_BODY, True, True
     wbufsize, disable_nagle_algorithm = -1, True  # a response leaves in one piece, without delay
@@ -177,9 +182,9 @@ def listening(
         QuorateError: if that is not possible.
     """
     host, port = parse_address(address, min_port=0)
-    named = parse_names(allowed_hosts)
+    named, busy = parse_names(allowed_hosts), to_json(handler.busy).encode()
     try:
-        server = _Server((host, port), handler, _CONNECTIONS, _BUSY)
+        server = _Server((host, port), handler, _CONNECTIONS, _BUSY % (len(busy), busy))
     except OSError as error:
         raise RunError(f"can't listen at {address}: {error.strerror}", "another --http, e.g. 127.0.0.1:8080") from error
     server.endpoint, server.hosts = endpoint, AllowedHosts.for_programs(host, server.server_name, named)

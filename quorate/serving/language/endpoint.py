@@ -33,6 +33,7 @@ class _Handler(http_endpoint.Handler):
         "/health": "GET",
         "/metrics": "GET",
     }
+    busy = Refused(HTTPStatus.SERVICE_UNAVAILABLE, "there are too many connections; try later").content()
 
     def find_method(self, path: str) -> str | None:
         """Return the method of a path, which may be that of a single model."""

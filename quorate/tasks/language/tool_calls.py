@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -116,7 +117,8 @@ def _find_json_format(sample: str, special: re.Pattern[str]) -> _Parse | None:
     return None
 
 
-class _JsonFormat(NamedTuple):
+@dataclass(frozen=True)
+class _JsonFormat:
     """Calls as JSON objects.
 
     Args:

@@ -19,6 +19,7 @@ from quorate.serving.language.placement import Division, placement_of
 from quorate.serving.placement import plan
 from quorate.serving.tiers.batching import BatchSettings
 from quorate.tasks.language.generation import Sampling, text_after
+from tests import emulated_gpu
 from tests.commands import until
 from tests.tasks.language.models import trained
 
@@ -28,12 +29,15 @@ def run(tmp_path_factory):
     return trained(tmp_path_factory.mktemp("language"), layers=3)
 
 
-def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_path):
+@pytest.mark.parametrize("device", ["cpu", "cuda:0"])
+def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_path, monkeypatch, device):
+    if device != "cpu":
+        emulated_gpu.install(monkeypatch)
     tiers = [Tier(name=name, speed=1e9, uplink=1e6) for name in ("laptop", "desk")]
     plan.write(run, placement_of(Division((1, 2), (None, None), 0.1), tiers))
     provisioning.init(tmp_path / "net", hosts=["localhost"])
     provisioning.invite(tmp_path / "net", "desk")
-    asked = Asked(run, BatchSettings(), role="leader", identity=tmp_path / "net", listen="localhost:0")
+    asked = Asked(run, BatchSettings(), role="leader", identity=tmp_path / "net", listen="localhost:0", device=device)
     with running(asked) as leader:
         bundle = json.loads((tmp_path / "net" / "invitations" / "desk.json").read_text())
         port = leader.address.rpartition(":")[2]
