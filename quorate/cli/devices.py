@@ -9,6 +9,7 @@ import typer
 
 from quorate.cli.options import err_console
 from quorate.core.errors import RecipeError
+from quorate.core.limits import THREADS
 
 Device = Annotated[
     str | None,
@@ -24,7 +25,7 @@ Threads = Annotated[
     typer.Option(
         "--threads",
         min=1,
-        max=1024,
+        max=THREADS,
         help="Threads that compute on the CPU; their number may change the last bits. Default: PyTorch's.",
         show_default=False,
     ),

@@ -1,7 +1,8 @@
 from pathlib import Path
 
 from quorate.core import limits
-from quorate.serving.endpoint import http_endpoint
+from quorate.serving.endpoint import access, http_endpoint
+from quorate.serving.language import choices, request
 from quorate.serving.tiers.protocol import MAX_SAMPLES
 from quorate.sites import monitoring
 from quorate.sites.pages import server
@@ -46,6 +47,11 @@ def test_the_page_states_the_limits_of_the_code():
         *(f"{each:,}" for each in (limits.SHEET_ROWS, limits.SHEET_COLUMNS, limits.SHEET_CHARACTERS)),
         size(http_endpoint.MAX_BODY),
         f"{http_endpoint._CONNECTIONS}",
+        "its context",
+        f"{request.MOST_TOKENS:,}",
+        f"{request.MOST_PER_PROMPT}; {choices.MOST_CHOICES:,}",
+        f"{request.MOST_LOGPROBS}",
+        f"{access._LONGEST_KEY:,}",
         f"{MAX_SAMPLES:,}",
         size(server._FORM_BYTES),
         f"{server._CONNECTIONS}",

@@ -17,6 +17,7 @@ from quorate.tasks.language.sampling import Sampling
 
 MOST_TOKENS = 1 << 16
 MOST_LOGPROBS = 20
+MOST_PER_PROMPT = 128
 _UNUSED = (
     *("user", "metadata", "safety_identifier", "service_tier", "prediction"),
     *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention"),
@@ -88,7 +89,7 @@ class Request(_Fields):
     repetition_penalty: float | None = Field(default=None, ge=0.01, le=100)
     frequency_penalty: float = Field(default=0.0, ge=-2, le=2)
     presence_penalty: float = Field(default=0.0, ge=-2, le=2)
-    n: int = Field(default=1, ge=1, le=128)
+    n: int = Field(default=1, ge=1, le=MOST_PER_PROMPT)
     seed: int | None = None
     stop: list[str] = []
     stream: bool = False
