@@ -9,7 +9,7 @@ import json
 import secrets
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
@@ -18,30 +18,24 @@ from quorate.tasks.language.sampling import Sampling
 MOST_TOKENS = 1 << 16
 MOST_LOGPROBS = 20
 MOST_PER_PROMPT = 128
-_UNUSED = (
-    *("user", "metadata", "safety_identifier", "service_tier", "prediction"),
-    *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention"),
-)
-"""Fields that never change an answer."""
+_MOST_NOTES = 32
+_REFUSED = ("audio", "echo", "functions", "logit_bias", "response_format", "suffix", "tools", "top_logprobs")
+"""Unsupported fields that are refused. Others get a note, because clients send the fields of other servers."""
 _UNSUPPORTED: Mapping[str, tuple[Any, ...]] = {
-    "audio": (),
     "best_of": (1,),
     "echo": (False,),  # of a chat
     "function_call": ("none",),
     "functions": ([],),
     "logit_bias": ({},),
     "modalities": (["text"],),
-    "moderation": (),
-    "reasoning_effort": (),
     "response_format": ({"type": "text"}, {}),
     "store": (False,),
     "suffix": ("",),
     "tools": ([],),  # of a text
     "top_logprobs": (0,),  # of a text
     "verbosity": ("medium",),
-    "web_search_options": (),
 }
-"""Fields of the API that are refused, with the values that ask for nothing and are accepted."""
+"""Unsupported fields of the API, with the values that ask for nothing."""
 
 
 class Refused(Exception):
@@ -73,7 +67,6 @@ class _Fields(BaseModel):
 
 class _StreamOptions(_Fields):
     include_usage: bool | None = None
-    include_obfuscation: Literal[False] | None = None
 
 
 class Request(_Fields):
@@ -108,14 +101,15 @@ class Request(_Fields):
             Refused: if it is not valid.
         """
         given = {name: value for name, value in _parse_object(body).items() if value is not None}
-        notes = [f"`{name}` is not used" for name in given if name in _UNUSED]
-        for name in [each for each in given if each not in cls.model_fields]:
-            value = given.pop(name)
-            if name in _UNSUPPORTED and value not in _UNSUPPORTED[name]:
+        others = {name: given.pop(name) for name in list(given) if name not in cls.model_fields}
+        unused = [name for name, value in others.items() if value not in _UNSUPPORTED.get(name, ())]
+        for name in unused:
+            if name in _REFUSED and others[name]:
                 raise invalid(f"`{name}` is not supported here: leave it out", name, "unsupported_parameter")
-            if name not in (*_UNSUPPORTED, *_UNUSED):
-                known = ", ".join(cls.model_fields)
-                raise invalid(f"`{name[:100]}` is unknown; the fields are {known}", name[:100], "unknown_parameter")
+        if isinstance(options := given.get("stream_options"), dict):
+            given["stream_options"] = {"include_usage": options.get("include_usage")}
+            unused += [f"stream_options.{name}" for name, value in options.items() if value and name != "include_usage"]
+        notes = [f"`{name[:100]}` is not used" for name in unused[:_MOST_NOTES]]
         try:
             request = cls.model_validate(given)
         except ValidationError as error:

@@ -83,9 +83,6 @@ def test_a_streamed_answer_comes_in_parts_that_end_with_done(url):
         ("completions", {"prompt": "a", "logprobs": 21}, 400, "logprobs"),
         ("completions", {"prompt": "a", "stop": [1]}, 400, "stop"),
         ("completions", {"prompt": "a", "min_p": float("nan")}, 400, "min_p"),
-        ("completions", {"prompt": "a", "best_of": 2}, 400, "best_of"),
-        ("completions", {"prompt": "a", "typical_p": 0.5}, 400, "typical_p"),
-        ("completions", {"prompt": "a", "stream_options": {"other": 1}}, 400, "stream_options"),
         ("completions", {"prompt": ["a", "b" * 65], "stream": True}, 400, "prompt"),
         ("completions", {"prompt": ["a"] * 33, "n": 128}, 400, "prompt"),
         ("completions", {}, 400, "prompt"),
@@ -187,6 +184,9 @@ def test_what_is_not_used_is_named_in_the_reply(url):
     messages = [HELLO[0] | {"name": "Ada"}]
     reply = json.loads(post(url, "chat/completions", messages=messages, user="a", max_completion_tokens=2)[1])
     assert [each.split("`")[1] for each in reply["notes"]] == ["user", "max_tokens", "name"]
+    others = {"best_of": 2, "typical_p": 0.5, "stream_options": {"other": 1}}  # which release 0.3 has accepted
+    reply = json.loads(post(url, "completions", prompt="a", max_tokens=2, **others)[1])
+    assert [each.split("`")[1] for each in reply["notes"]] == ["best_of", "typical_p", "stream_options.other"]
     reply = json.loads(post(url, "completions", prompt="a" * 64, max_tokens=2)[1])
     assert "did not see the beginning of the prompt" in reply["notes"][0]
 
