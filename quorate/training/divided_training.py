@@ -1,8 +1,9 @@
 """A task whose model is divided among workers: names and shapes of the whole, and the units that a worker builds.
 
 Units are the layers of a model in their order: those of `quorate.tasks.units.Units`, which are built one by one, the
-modules of a `nn.Sequential`, nested ones included, or what `quorate.training.model_graph` finds in another model. The
-whole model exists on torch's device "meta" only: it has shapes, but no memory.
+modules of a `nn.Sequential`, nested ones included, those of `quorate.tasks.language.pretrained_units`, or what
+`quorate.training.model_graph` finds in another model. The whole model exists on torch's device "meta" only: it has
+shapes, but no memory.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seeded
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
-from quorate.tasks.units import Chain, Units, named
+from quorate.tasks.units import Chain, FoundUnits, Units, named
 from quorate.training.activations import Activations, of_each
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
 from quorate.training.gradient import Batch, Objective, apply, describe_exception, made, report_failure
 from quorate.training.initial_weights import load_weights
 from quorate.training.loss_weights import LossWeights, Observer, combine_counts
-from quorate.training.model_graph import ModelGraph, trace
+from quorate.training.model_graph import trace
 from quorate.training.multiplications import multiplications
 from quorate.training.saved_activations import saved_bytes
 from quorate.training.training import Training
@@ -43,15 +44,20 @@ class DividedTraining(Training):
 
     ranks_overlap: ClassVar[bool] = True
     measured_jointly: ClassVar[bool] = True  # no worker has the whole model
+    pretrained_units: FoundUnits | None = None
+    """The units of a pretrained language model, which it finds itself while it has its weights."""
 
     def _model(self, device: torch.device | str) -> nn.Module:
         self.device = torch.device(device)
         _require_divisible(self)
-        try:
-            with torch.device(META):
-                return _without_memory(self.task.model())
-        except Exception:  # a model that reads its weights from a file can't be made there
-            return _without_memory(made(self.task.model))
+        with suppress(Exception), torch.device(META):  # a model that reads its weights from a file can't be made there
+            model = self.task.model()
+            if not hasattr(model, "find_units"):
+                return _without_memory(model)
+        model = made(self.task.model)
+        if hasattr(model, "find_units"):
+            self.pretrained_units = cast(Any, model).find_units()
+        return _without_memory(model)
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that a forward pass in training mode writes to.
@@ -100,14 +106,16 @@ class DividedTraining(Training):
         if isinstance(self._whole, Chain):
             return {name: self._whole.get_submodule(name) for name in self._whole.order}
         if self._graph is not None:
-            return {name: self._graph.unit(self._whole, name) for name in self._graph.graphs}
+            return {name: self._graph.unit(self._whole, name) for name in self._graph.names}
         return dict(_flattened(self._whole))
 
     @cached_property
-    def _graph(self) -> ModelGraph | None:
+    def _graph(self) -> FoundUnits | None:
         """The units of a model that is no sequence of layers."""
         if isinstance(self._whole, Chain | nn.Sequential):
             return None
+        if self.pretrained_units is not None:
+            return self.pretrained_units
         trained = {name.removeprefix("model.") for name, _, _ in self.layout.places}
         shared = {name for name, _ in self._whole.named_parameters(remove_duplicate=False)}
         return trace(
@@ -130,7 +138,8 @@ class DividedTraining(Training):
         first, found, owner = dict[int, str](), dict[str, str](), self.unit_of
         for name, parameter in self._whole.named_parameters(remove_duplicate=False):
             original = first.setdefault(id(parameter), name)
-            if owner[original] != owner[name]:
+            is_loaded = self.pretrained_units is not None and not parameter.requires_grad  # by each worker, for good
+            if owner[original] != owner[name] and not is_loaded:
                 found[name] = original
         return found
 

@@ -41,6 +41,11 @@ class ModelGraph:
 
     graphs: Mapping[str, fx.Graph]
 
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of the units, in their order."""
+        return list(self.graphs)
+
     def unit(self, model: nn.Module, name: str) -> nn.Module:
         """Return a unit, as a module that shares the layers of a model, under the names that they have there.
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, cast
 
+from quorate.core.errors import RecipeError
 from quorate.runs import model_parts
 from quorate.runs.divided_resizing import resize_divided
 from quorate.runs.energy import Energy
@@ -27,9 +28,20 @@ class Divided(Replicated):
     fits_one_machine: ClassVar[bool] = False
 
     def load(self, recipe: Recipe, task: Any, size: int, device: str) -> PreparedTask:
-        """Partition the data among the copies of the model, which is not built as a whole."""
+        """Partition the data among the copies of the model, which is not built as a whole.
+
+        Raises:
+            RecipeError: if the model can't be divided as the recipe says.
+        """
         trainers = recipe.plan(size).trainers
-        return recipe.poisoned(DividedTraining(task, recipe.partition, trainers, recipe.rand, device), size)
+        training = DividedTraining(task, recipe.partition, trainers, recipe.rand, device)
+        if training.pretrained_units is not None and is_pipeline(recipe):
+            if (within := recipe.program.keywords["mesh"].shape(size).within) > 1:
+                raise RecipeError(
+                    f"tensor parallelism can't divide the layers of a pretrained model, but `within` is {within}",
+                    'within = 1 in [mesh]; or name = "sharded_sgd" with shards = "parameters" in [program]',
+                )
+        return recipe.poisoned(training, size)
 
     def settled(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool

@@ -32,6 +32,18 @@ def document_spans(x: Tensor) -> list[tuple[int, int, int]]:
     return spans
 
 
+def count_rows_at_once(length: int, vocabulary: int) -> int:
+    """Return how many sequences an evaluation computes at once, so that their logits take little memory."""
+    return max(1, _AT_ONCE // (4 * length * vocabulary))
+
+
+def compute_surprise(logits: Tensor, tokens: Tensor) -> Tensor:
+    """Return the negative log likelihood (n, length) of all tokens (n, length + 1) but the first."""
+    return functional.cross_entropy(  # twice as fast as with the tokens in the second dimension
+        logits.flatten(0, -2).float(), tokens[..., 1:].flatten(), reduction="none"
+    ).view_as(tokens[..., 1:])
+
+
 class LanguageModel(nn.Module, ABC):
     """The surprise at each next token, packed sequences (n, length + 1) -> (n, length): its negative log likelihood.
 
@@ -59,7 +71,7 @@ class LanguageModel(nn.Module, ABC):
             return self.forward_plain(x)
         if torch.is_grad_enabled():
             return self._surprise(x)
-        most = max(1, _AT_ONCE // (4 * x.shape[-1] * self.tokens.size))
+        most = count_rows_at_once(x.shape[-1], self.tokens.size)
         return torch.cat([self._surprise(part) for part in x.split(most)])
 
     def forward_plain(self, x: Tensor) -> Tensor:
@@ -111,9 +123,7 @@ class LanguageModel(nn.Module, ABC):
     def _surprise(self, x: Tensor) -> Tensor:
         tokens, positions, sees = opened(x)
         logits = self.logits(tokens[..., :-1], positions[..., :-1], sees[..., :-1, :-1])
-        return functional.cross_entropy(  # twice as fast as with the tokens in the second dimension
-            logits.flatten(0, -2).float(), tokens[..., 1:].flatten(), reduction="none"
-        ).view_as(tokens[..., 1:])
+        return compute_surprise(logits, tokens)
 
     @abstractmethod
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:

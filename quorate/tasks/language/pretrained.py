@@ -34,6 +34,7 @@ from quorate.tasks.language.generation_paths import (
 from quorate.tasks.language.measurement import call_plain, measure
 from quorate.tasks.language.model import LanguageModel, document_spans
 from quorate.tasks.language.pretrained_blocks import Checkpoint, PretrainedBlocks, find_rope_switch, load, load_whole
+from quorate.tasks.language.pretrained_units import Indivisible, PretrainedUnits, measure_units
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
@@ -106,15 +107,26 @@ class PretrainedModel(LanguageModel):
     @cached_property
     def _path(self) -> TrainingPath:
         """How the model is called on packed documents, measured when it is first needed."""
-        if next(self.model.parameters()).is_meta:
-            raise RecipeError(
-                f"`{self._name}` is a language model of `transformers`, which can't be cut into layers for training",
-                'a program in which each worker has the whole model, such as "synchronous_sgd"',
-            )
         path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
         if self._checkpoint is not None:
             _check_weights(self._name, self._checkpoint, self._has_adapters)
         return path
+
+    def find_units(self) -> PretrainedUnits:
+        """Return the embedding, the blocks and the head, for programs that divide the model among workers.
+
+        Raises:
+            RecipeError: if they don't compute what the whole model does.
+        """
+        try:
+            if (reason := self._find_plain_reason()) is not None or self._path.packing is None:
+                raise Indivisible(f"it has to compute each document by itself, as {reason}")
+            return measure(self.model, partial(measure_units, self, self._path.packing, self._length))
+        except Indivisible as error:
+            raise RecipeError(
+                f"`{self._name}` can't be divided among workers for training: {error}",
+                'name = "sharded_sgd" with shards = "states" in [program], or "synchronous_sgd"',
+            ) from error
 
     def _find_plain_reason(self) -> str | None:
         return self._plain_reason or (self._path.reason if self._can_measure else "nothing is measured yet")

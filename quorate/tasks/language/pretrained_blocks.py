@@ -110,7 +110,7 @@ class PretrainedBlocks:
         self._config = self._model.config
         self._switch = find_rope_switch(self._config.get_text_config())
         _require_known_attention(self._model)
-        self._parent, self._name = _place_of_blocks(self._model)
+        self._parent, self._name = find_blocks(self._model)
         self._own = getattr(self._parent, self._name)
         self.count = len(self._own)
         self._passable = nn.ModuleList([_Block(each, number, self) for number, each in enumerate(self._own)])
@@ -173,7 +173,7 @@ def _require_known_attention(model: Any) -> None:
         raise RecipeError(f"the attention of `{type(model).__name__}` is not known here, so it can't be divided")
 
 
-def _place_of_blocks(model: Any) -> tuple[nn.Module, str]:
+def find_blocks(model: Any) -> tuple[nn.Module, str]:
     """Return the module that holds the list of blocks, and its name there.
 
     Raises:
@@ -231,7 +231,7 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
     def built(model: Any, config: Any, *others: Any, **options: Any) -> None:
         whole.__init__(model, config, *others, **options)
         _require_known_attention(model)
-        parent, name = _place_of_blocks(model)
+        parent, name = find_blocks(model)
         blocks = getattr(parent, name)
         for number in range(len(blocks)):
             if number not in held.blocks:

@@ -75,7 +75,7 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
     """
     x = synthetic_tokens(model, 2, length)
     x[0, 0] = -1 - x[0, 0]  # one document of the full length shows windows and limits
-    x[1] = _mark_documents(x[1])
+    x[1] = mark_documents(x[1])
     try:
         _require_causal(model, name)
         if _has_auxiliary_loss(model):
@@ -124,7 +124,7 @@ def _leaks(model: Any, packing: Packing) -> bool:
 
     Without a leak, the gradient by their embeddings is exactly 0, so that rounding can't hide a small one.
     """
-    x, last, embedded = _mark_documents(synthetic_tokens(model, 1, _SHORT)[0])[None], _BEGINS[-1], list[Tensor]()
+    x, last, embedded = mark_documents(synthetic_tokens(model, 1, _SHORT)[0])[None], _BEGINS[-1], list[Tensor]()
 
     def track(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
         embedded.append(output.detach().requires_grad_())
@@ -169,7 +169,7 @@ def _has_auxiliary_loss(model: Any) -> bool:
     return all(abs(loss - float(each)) > _LOSS_ROUNDING * float(each) for each in known)
 
 
-def _mark_documents(tokens: Tensor) -> Tensor:
+def mark_documents(tokens: Tensor) -> Tensor:
     """Return tokens (length,) as a sequence of several packed documents."""
     begins = [each for each in _BEGINS if each < len(tokens)]
     marked = tokens.clone()

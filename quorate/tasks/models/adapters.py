@@ -16,11 +16,13 @@ def store_adapters_only(model: nn.Module) -> None:
         if adapters := getattr(module, "peft_config", None):
             named = module.named_parameters(remove_duplicate=False)
             frozen = {name for name, each in named if not each.requires_grad}
-            _leave_out(module, {name for name in frozen if not adapters.keys() & set(name.split("."))})
+            leave_out(module, {name for name in frozen if not adapters.keys() & set(name.split("."))})
             return
 
 
-def _leave_out(module: nn.Module, names: set[str]) -> None:
+def leave_out(module: nn.Module, names: set[str]) -> None:
+    """Leave some entries out of a module's state dict, and don't miss them when one is loaded."""
+
     def saved(_: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
         for name in names:
             state.pop(prefix + name, None)

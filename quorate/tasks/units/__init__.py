@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -61,6 +62,20 @@ class Chain(nn.Module):
         for name in self.order:
             x = self.get_submodule(name)(x)
         return x
+
+
+class FoundUnits(Protocol):
+    """The units of a model that is no sequence of layers. They name layers and parameters as the model does."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of the units, in their order."""
+
+    def unit(self, model: nn.Module, name: str) -> nn.Module:
+        """Return a unit, which shares the layers of the whole model or of a `part`."""
+
+    def part(self, model: nn.Module, names: Collection[str]) -> Chain:
+        """Return the layers and parameters that some units use."""
 
 
 def named(units: Mapping[str, nn.Module]) -> Chain:
