@@ -302,7 +302,7 @@ class ModelStage:
         entered = [x for x in several if x.requires_grad]
         outputs, given = _pairs(done.attached, derivative)
         wanted: list[Any] = [*(edge for _, edge in done.calls), *entered]
-        found = torch.autograd.grad(outputs, wanted, given, retain_graph=True, allow_unused=True)
+        found = torch.autograd.grad(outputs, wanted, given, retain_graph=True, allow_unused=True) if wanted else ()
         done.derivatives, by_input = found[: len(done.calls)], found[len(done.calls) :]
         self._add_gradients(done, [self.parameter(name) for name in self.aliases])  # another worker waits for them
         if isinstance(done.x, tuple):

@@ -33,7 +33,14 @@ from quorate.tasks.language.generation_paths import (
 )
 from quorate.tasks.language.measurement import call_plain, measure
 from quorate.tasks.language.model import LanguageModel, document_spans
-from quorate.tasks.language.pretrained_blocks import Checkpoint, PretrainedBlocks, find_rope_switch, load, load_whole
+from quorate.tasks.language.pretrained_blocks import (
+    Checkpoint,
+    PretrainedBlocks,
+    find_rope_switch,
+    list_absent,
+    load,
+    load_whole,
+)
 from quorate.tasks.language.pretrained_units import Indivisible, PretrainedUnits, measure_units
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
@@ -301,7 +308,7 @@ def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:
         warnings.simplefilter("ignore")  # it corrects `fan_in_fan_out` itself
         for targets in [list(lora.targets)] if lora.targets else [None, "all-linear"]:
             try:
-                excluded = routers if routers and targets == "all-linear" else None
+                excluded = [*list_absent(model), *(routers if targets == "all-linear" else ())] or None
                 config = peft.LoraConfig(target_modules=targets, exclude_modules=excluded, **settings)
                 made = peft.get_peft_model(model, config)
                 break

@@ -242,13 +242,20 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
 
     if not held.ends:
         config.tie_word_embeddings = False
-    kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__})
+    # A part without blocks and ends may have no parameter by which `transformers` could tell its device.
+    device = property(lambda model: next((each.device for each in model.parameters()), torch.device("cpu")))
+    kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__, "device": device})
     try:
         return kind.from_pretrained(name, config=config, dtype=torch.float32, **options_of(name))
     except AttributeError as error:  # its code reaches into a layer that is absent
         raise RecipeError(
             f"`{whole.__name__}` needs all of its layers on one machine, so it can't be divided"
         ) from error
+
+
+def list_absent(model: nn.Module) -> list[str]:
+    """Return the names of the layers that other machines have."""
+    return [name for name, each in model.named_modules() if isinstance(each, _Absent)]
 
 
 class _Absent(nn.Module):

@@ -112,6 +112,23 @@ class PretrainedUnits:
         leave_out(part, part.state_dict().keys() - model.state_dict().keys())  # the base model of adapters
         return part
 
+    def require_shapes(self, whole: nn.Module, x: Tensor) -> None:
+        """Apply the units on the device "meta", as the planning of a run does.
+
+        Raises:
+            Indivisible: If one needs the values of its input.
+        """
+        found: Any = (x.to("meta"),)
+        try:
+            for name, paths in self._layers.items():
+                layers = {path: whole.get_submodule(self._prefix + path) for path in paths}
+                layers = {path: _make_skeleton(each, found[0].device) for path, each in layers.items()}
+                found = self._apply(name, layers, found)
+        except Exception as error:
+            raise Indivisible(
+                f"the sizes in `{name}` can't be found without data, as in a mixture of experts ({short(error)})"
+            ) from error
+
     def _apply(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Any:
         """Apply a unit to the sequences, or to the hidden states and the sequences."""
         x = inputs[-1]
@@ -195,6 +212,7 @@ def measure_units(whole: Any, packing: Packing, length: int) -> PretrainedUnits:
         raise Indivisible(f"its blocks fail if each is computed by itself ({short(error)})") from error
     if not torch.allclose(found, whole(x), rtol=_ROUNDING, atol=_ROUNDING):
         raise Indivisible("its blocks need more from the other layers than the hidden states")
+    units.require_shapes(whole, x)
     return units
 
 
