@@ -314,6 +314,10 @@ def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
         RecipeError: if they can't be found.
     """
     model = training.gradient.objective.model
+    if hasattr(model, "find_units"):
+        raise RecipeError(
+            "split learning can't cut a pretrained language model", 'name = "pipeline" in [program] divides its blocks'
+        )
     children = dict(model.named_children())
     if isinstance(model, nn.Sequential) or _in_order(training, model, children):
         return children, False

@@ -35,12 +35,12 @@ class Divided(Replicated):
         """
         trainers = recipe.plan(size).trainers
         training = DividedTraining(task, recipe.partition, trainers, recipe.rand, device)
-        if training.pretrained_units is not None and is_pipeline(recipe):
-            if (within := recipe.program.keywords["mesh"].shape(size).within) > 1:
-                raise RecipeError(
-                    f"tensor parallelism can't divide the layers of a pretrained model, but `within` is {within}",
-                    'within = 1 in [mesh]; or name = "sharded_sgd" with shards = "parameters" in [program]',
-                )
+        mesh = recipe.program.keywords.get("mesh")
+        if training.pretrained_units is not None and mesh is not None and mesh.within > 1:
+            raise RecipeError(
+                f"tensor parallelism can't divide the layers of a pretrained model, but `within` is {mesh.within}",
+                'within = 1 in [mesh]; or name = "sharded_sgd" with shards = "parameters" in [program]',
+            )
         return recipe.poisoned(training, size)
 
     def settled(

@@ -114,6 +114,11 @@ class PretrainedModel(LanguageModel):
     @cached_property
     def _path(self) -> TrainingPath:
         """How the model is called on packed documents, measured when it is first needed."""
+        if next(self.model.parameters()).is_meta:  # after `find_units`, the path is known
+            raise RecipeError(
+                f"`{self._name}` is a language model of `transformers`, which this program can't cut into layers",
+                'name = "pipeline", "sharded_sgd" or "synchronous_sgd" in [program]',
+            )
         path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
         if self._checkpoint is not None:
             _check_weights(self._name, self._checkpoint, self._has_adapters)

@@ -62,7 +62,9 @@ def train_plainly(folder, adapters=None):
         each.from_pretrained(folder) for each in (transformers.AutoModelForCausalLM, transformers.AutoTokenizer)
     )
     if adapters is not None:
-        model = peft.get_peft_model(model, peft.LoraConfig(r=2, lora_alpha=16, task_type="CAUSAL_LM"))
+        targets = "all-linear" if model.config.model_type == "phi3" else None  # for which peft has no default
+        config = peft.LoraConfig(r=2, lora_alpha=16, target_modules=targets, task_type="CAUSAL_LM")
+        model = peft.get_peft_model(model, config)
     trained = {f"model.{name}": each for name, each in model.named_parameters() if each.requires_grad}
     for name, each in trained.items() if adapters is not None else ():
         each.data.copy_(adapters[name])
@@ -125,6 +127,7 @@ if ALL_CASES:
     ("kind", "program", "tables", "problem", "hint"),
     [
         ("llama", {"name": "pipeline"}, {"mesh": {"within": 2}}, "tensor parallelism", "within = 1"),
+        ("llama", {"name": "split_learning"}, {}, "split learning", "pipeline"),
         ("bloom", {"name": "pipeline"}, {}, "each document by itself", "states"),
         ("mixtral", {"name": "sharded_sgd", "shards": "gradients"}, {}, "mixture of experts", "states"),
         ("gemma4_text", {"name": "sharded_sgd", "shards": "parameters"}, {}, "than the hidden states", "states"),
