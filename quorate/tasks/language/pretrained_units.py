@@ -146,7 +146,7 @@ class PretrainedUnits:
         """Apply a unit on the device "meta". The skeleton gets real tokens, since `transformers` reads their values."""
         rows, length = inputs[-1].shape
         if name == EMBEDDING:
-            return self._hidden.new_empty(rows, length - 1, self._hidden.shape[-1])
+            return self._hidden.new_empty(rows, length - 1, self._hidden.shape[-1])  # type: ignore[no-any-return]
         hidden = inputs[0][:_SHAPE_ROWS]
         found = self._compute(name, layers, hidden, torch.zeros(len(hidden), length, dtype=torch.int64))
         return found if rows == len(found) else found.new_empty(rows, *found.shape[1:])
