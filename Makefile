@@ -29,6 +29,10 @@ $(DEMO): pyproject.toml constraints.txt
 		echo "error: $(PYTHON) has no module venv; install it first (Debian and Ubuntu: apt install python3-venv)" >&2; exit 1; }
 	test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) .
+	@# Type checkers can't follow the import hook of an editable install, so they get the sources as stubs (PEP 561).
+	@for each in $(VENV)/lib/python*/site-packages; do mkdir -p "$$each/quorate-stubs" && \
+		ln -sf "$$PWD"/quorate/[a-z]* "$$each/quorate-stubs/" && \
+		ln -sf "$$PWD/quorate/__init__.py" "$$each/quorate-stubs/__init__.pyi" || true; done
 	touch $@
 
 # The extras and tools that tests use.
