@@ -50,7 +50,7 @@ def get_program_name(program: Program) -> str:
 
 def _reads_gradients(program: Program) -> bool:
     """Return whether a program does more with a gradient than pass it to the update."""
-    if get_program_name(program) not in ("local_sgd", "diloco") or not isinstance(program, partial):
+    if get_program_name(program) not in _OWN_GRADIENTS or not isinstance(program, partial):
         return True
     return "period" not in program.keywords or bool(stateful(program.keywords["period"]).needs)
 

@@ -112,7 +112,7 @@ class _SplitLoader:
         with use_generator_of_rank_zero(node):  # the draws of a `DataLoader`, in its order
             seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))
             if type(loader.sampler) is DistributedSampler and isinstance(loader.batch_sampler, BatchSampler):
-                parts = [_list_batches_of(rank, loader.batch_sampler) for rank in range(node.size)]
+                parts = [_list_rank_batches(rank, loader.batch_sampler) for rank in range(node.size)]
                 batches = [[sample for part in each for sample in part] for each in zip(*parts, strict=True)]
             else:
                 batches = [list(each) for each in loader.batch_sampler]
@@ -123,7 +123,7 @@ class _SplitLoader:
         return seed, batches
 
 
-def _list_batches_of(rank: int, batch_sampler: BatchSampler) -> list[list[int]]:
+def _list_rank_batches(rank: int, batch_sampler: BatchSampler) -> list[list[int]]:
     """Return the batches that a `DistributedSampler` gives a rank."""
     sampler: Any = copy.copy(batch_sampler.sampler)
     sampler.rank = rank
