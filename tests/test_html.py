@@ -24,7 +24,7 @@ from tests.pages import PAGES
 ROOT = Path(quorate.__file__).parent
 NAME = "<script>&\"'"
 TAG = re.compile(r"</\w+>|<(?:br|hr|img|meta|input|link|polyline|!doctype)\b|<\w+ [\w-]+=", re.IGNORECASE)
-COMPARISONS = ("count", "startswith", "endswith")
+COMPARISONS = ("count", "startswith", "endswith", "compile")
 PLOTLY_TAG = re.compile(r"</?(?:br|b|extra)>")
 
 
@@ -57,7 +57,7 @@ def test_names_of_users_stay_text(page, tmp_path):
 
 
 def find_tags(source):
-    """Return the lines with a tag in a string, except in `Markup(...)`, in comparisons and in labels of Plotly."""
+    """Return the lines with a tag in a string, except in `Markup(...)`, comparisons, patterns and Plotly's labels."""
     nodes = list(ast.walk(ast.parse(source)))
     calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Markup"]
     calls += [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in COMPARISONS]
