@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import hashlib
 import json
 import os
@@ -21,6 +23,7 @@ from quorate.core.errors import DataError, RunError
 
 _MOST_BITS = 1000  # of a whole number; a larger one is no float, and may be too long to print
 _PIPE_MILLISECONDS = 1000  # in which a writer has to open a pipe
+_UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)  # by a file system, such as one on the network
 _STRING_OR_COMMENT = re.compile(
     r'"{3}(?:[^"\\]++|\\[\s\S]|"(?!""))*+"{0,5}|"(?:[^"\\\n]++|\\.)*+"?'
     r"|'{3}(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?|#.*"
@@ -73,7 +76,7 @@ def _write_atomically(path: Path, content: bytes, private: bool) -> None:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
         os.replace(temporary, path)
     except OSError:
         with suppress(OSError):
@@ -81,11 +84,30 @@ def _write_atomically(path: Path, content: bytes, private: bool) -> None:
         raise
 
 
+def sync_descriptor(descriptor: int, data_only: bool = False) -> None:
+    """Wait until an open file is on the disk.
+
+    On macOS, `fsync` leaves the data in the drive's cache, and only `F_FULLFSYNC` writes them (`man 2 fsync`).
+
+    Args:
+        data_only: Whether the file's times may be written later, which is faster on Linux.
+    """
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(descriptor, full_sync)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    (getattr(os, "fdatasync", os.fsync) if data_only else os.fsync)(descriptor)
+
+
 def sync_folder(folder: Path) -> None:
     """Wait until a folder's entries are on the disk."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_descriptor(descriptor)
     finally:
         os.close(descriptor)
 

@@ -19,6 +19,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from quorate.core.errors import RunError
+from quorate.core.files import sync_descriptor
 from quorate.core.files import sync_folder as sync_folder
 from quorate.core.messages import Message, Ragged
 from quorate.core.trees import Tree, leaves, nest
@@ -226,7 +227,7 @@ def save_tree(path: Path, tree: Tree, durable: bool = True) -> None:
                 file.write(tensor.reshape(-1).view(torch.uint8).numpy().data)
         if durable:
             file.flush()
-            os.fdatasync(file.fileno())
+            sync_descriptor(file.fileno(), data_only=True)
     os.replace(temporary, path)
     if durable:
         sync_folder(path.parent)
@@ -249,6 +250,6 @@ def sync_file(path: Path) -> None:
     """Wait until a file's content is on the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fdatasync(descriptor)
+        sync_descriptor(descriptor, data_only=True)
     finally:
         os.close(descriptor)

@@ -23,14 +23,13 @@ from __future__ import annotations
 import fcntl
 import json
 import math
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from quorate.core.errors import DataError
-from quorate.core.files import WriteError, to_json
+from quorate.core.files import WriteError, sync_descriptor, to_json
 from quorate.privacy.differential.accounting import Release, Sampling, normalized
 from quorate.privacy.differential.tree_noise import sensitivity
 
@@ -161,7 +160,7 @@ class Ledger:
             check()
             self._file.write("".join(f"{text}\n" for text in new).encode())
             self._file.flush()
-            os.fsync(self._file.fileno())
+            sync_descriptor(self._file.fileno())
         except BaseException as error:
             self._accounts = _Accounts()
             self._read()
