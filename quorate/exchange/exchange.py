@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Protocol, cast
 
 import torch
@@ -33,7 +33,7 @@ from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregation import combine
 from quorate.exchange.aggregators import Aggregator, name_of, required_visibility, runtime_arguments
 from quorate.exchange.aggregators.mean import mean
-from quorate.exchange.codecs import Codec, CollectiveCodec, State
+from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
@@ -350,13 +350,40 @@ class Exchange:
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
         """Sum the decoded messages by the sparse collective; entries that it drops go into the residual."""
-        message, state = self.encode(update, state, at, rank=_named(node, at).rank)
-        mine = SparseMessage(message, self.emits(update), share, self.codec, update, at, weights)
+        like, named, is_cleared = self.emits(update), _named(node, at), False
+        if self.on_update is not None:
+            self.on_update(update, at)
+        if encoded := self._encode_in_one_pass(update, state, at, named):
+            head, side, is_cleared = encoded
+            message: Message = Ragged((head, *side)) if isinstance(like, Ragged) else (head, *side)
+        else:
+            message, state = self._unobserved.encode(update, state, at, rank=named.rank)
+        mine = SparseMessage(message, like, share, self.codec, update, at, weights, is_cleared)
         total, dropped = await self.sparse_collective(node, mine)
         if dropped is not None and isinstance(self.codec, ErrorFeedback):
             indices, values = (each.to(update.device) for each in dropped)
             state = self.codec.add_to_residual(state, indices, values)
         return total, state
+
+    @cached_property
+    def _unobserved(self) -> Exchange:
+        return replace(self, on_update=None)
+
+    def _encode_in_one_pass(
+        self, update: Tensor, state: State, at: StepContext, named: StepContext
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Encode by `ErrorFeedback.encode_in_one_pass`; return None if `encode` has more to do than the codec does.
+
+        An update that is not finite is refused after it has changed the residual. That does no harm in a collective,
+        where the error ends the training of all workers.
+
+        Args:
+            named: the step's context for errors.
+        """
+        is_plain = self.adversary is None and not self._is_stateful
+        if not isinstance(self.codec, ErrorFeedback) or not is_plain or self.frozen_entries(at):
+            return None
+        return self.codec.encode_in_one_pass(update, state, at, partial(self.require_finite, at=named))
 
     def encode(
         self, update: Tensor, state: State, at: StepContext, *, rank: int | None = None

@@ -8,7 +8,7 @@ besides the one that reads it from memory, and no temporary grows with d.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Annotated, ClassVar, NamedTuple
@@ -102,7 +102,7 @@ class Quantizer(Plain, ABC):
             rows: (r, b), entries of r blocks, only read.
             numbers: (r, width), to be filled: finite numbers, of the entries' dtype.
             codes: (r, b), uint8, to be filled.
-            spare: (r, b), of the entries' dtype, memory for any use.
+            spare: (r, b), of the entries' dtype, memory for any use; a `UniformQuantizer` leaves the codes in it.
             chance: (r, b), random bits as integers of the entries' size, for any use; None unless `random`.
         """
 
@@ -153,6 +153,19 @@ class Quantizer(Plain, ABC):
             decoded = spare[: codes.numel()]
             self.dequantize(codes, numbers, decoded.view_as(codes))
             total[place].add_(decoded, alpha=share)
+
+    def sum_into(self, total: Tensor, messages: Sequence[Message], shares: Sequence[float]) -> None:
+        """Overwrite `total` (d,) with the weighted sum of decoded messages, completing one piece after the other.
+
+        The bits are those of `add` for each message in turn, on a total of zeros.
+        """
+        spare = total.new_empty(self._longest(total))
+        for parts in zip(*(self._unpacked(head, tuple(side), total) for head, *side in messages), strict=True):
+            piece = total[parts[0][0]].zero_()
+            decoded = spare[: len(piece)]
+            for (_, codes, numbers), share in zip(parts, shares, strict=True):
+                self.dequantize(codes, numbers, decoded.view_as(codes))
+                piece.add_(decoded, alpha=share)
 
     def _encode(self, x: Tensor, at: StepContext, *, take: bool) -> tuple[Tensor, Side]:
         head, numbers = self.emits(x)
@@ -254,7 +267,7 @@ class UniformQuantizer(Quantizer):
         unused = 8 - self.bits
         if unused:
             codes = codes.bitwise_left_shift(unused).view(torch.int8).bitwise_right_shift_(unused)
-        torch.mul(codes.view(torch.int8), numbers, out=out)
+        out.copy_(codes.view(torch.int8)).mul_(numbers)  # a product of two dtypes would allocate a converted copy
 
 
 def largest(rows: Tensor, spare: Tensor) -> Tensor:

@@ -16,10 +16,11 @@ Sarfi et al., "Communication efficient LLM pre-training with SparseLoCo", arXiv 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
-from typing import Annotated, Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Protocol, Self, cast
 
 import torch
 from pydantic import Field
@@ -31,10 +32,30 @@ from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, Side, State, named
+from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
 
 _FIRST_RATIO = 0.25  # of the source's warm-up, which ends at 0.001 after four more such factors
+
+
+class SumTaker(Protocol):
+    """A codec without state that can encode the sum of residual and update in one pass over their memory."""
+
+    def take_sum(
+        self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Compute `take(residual.add_(update))`.
+
+        Args:
+            residual: (d,), float32, contiguous, on the CPU.
+            update: like the residual; it is given away, and may hold NaN or infinity.
+            require_finite: raises an error for the first entry of a tensor (d,) that is not finite. If the update may
+                have one, it is called with the update or the sum.
+
+        Returns:
+            Head, side, and whether the update has been set to zero; None if nothing was done.
+        """
 
 
 @dataclass(frozen=True)
@@ -145,6 +166,21 @@ class ErrorFeedback:
             x[entries(codec, head, side, x, at)[0]] = 0
         return head, side, {**after, "residual": residual}
 
+    def encode_in_one_pass(
+        self, x: Tensor, state: State, at: StepContext, require_finite: Callable[[Tensor], None]
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Encode like `encode`, but read x and the residual from memory once, and change the state in place.
+
+        See `SumTaker.take_sum` for arguments and result; None also if the codec or the tensors don't allow it.
+        """
+        residual, codec = leaf(state, "residual"), self._at(at.step)
+        # A subclass may encode in another way than the method that it would inherit.
+        if "take_sum" not in vars(type(codec)) or self.momentum or self.decay != 1 or _scale(codec, len(x)) != 1:
+            return None
+        if not all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in (x, residual)):
+            return None
+        return cast("SumTaker", codec).take_sum(residual, x, at, require_finite)
+
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Leave nothing in x: all of it is in the message or in this codec's own residual."""
         head, side, state = self.encode(x, state, at)
@@ -189,6 +225,12 @@ def _scale(codec: Codec, d: int) -> float:
     bound = codec.bound(d)
     diverges = bound >= 1 if codec.unbiased else bound > 1
     return 1 / (1 + bound) if diverges and bound < inf else 1.0
+
+
+def quantizer_of(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
+    """Return the quantiser that decodes a codec's messages of d entries, and their factor; None if there is none."""
+    inner, scale = (codec.codec, _scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
+    return (inner, scale) if isinstance(inner, Quantizer) and type(inner).add is Quantizer.add else None
 
 
 def parts_of(codec: Codec) -> tuple[Codec, ...]:

@@ -6,11 +6,15 @@ Dettmers et al., "8-bit optimizers via block-wise quantization", ICLR 2022, sect
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.core.prng import StepContext
+from quorate.exchange.codecs import Side
+from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
 from quorate.exchange.encoding.kernels import Fused
 
 
@@ -59,6 +63,24 @@ class Int8(UniformQuantizer):
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return the largest absolute values."""
         return largest(rows, spare)
+
+    def take_sum(
+        self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Add, quantise and subtract each piece while it is in the cache; see `SumTaker`."""
+        if self.stochastic:
+            return None
+        head, steps = self.emits(residual)
+        spare = residual.new_empty(self._longest(residual))
+        for place, blocks, width in pieces(len(residual), self.block, residual.device):
+            rows = residual[place].add_(update[place]).view(-1, width)
+            codes, its_steps = spare[: rows.numel()].view_as(rows), steps[blocks]
+            self.quantize(rows, its_steps, head[place].view_as(rows), codes, None)
+            rows.sub_(codes.mul_(its_steps))
+        # The step of a block with NaN is NaN, and that of a block with infinity is the largest possible one.
+        if not (steps < torch.finfo(steps.dtype).max / (2 * self.most)).all():
+            require_finite(update)
+        return head, (steps,), False
 
 
 EXAMPLES = (Int8(), Int8(block=8), Int8(stochastic=True))

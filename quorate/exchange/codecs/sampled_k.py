@@ -11,6 +11,7 @@ its second selection. Biased; use it inside `error_feedback`.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
@@ -18,6 +19,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.prng import StepContext
+from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
 from quorate.exchange.encoding import top_k
 
@@ -49,15 +51,41 @@ class SampledK(Sparsifier):
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
         """Return the indices of the entries above the threshold, ascending."""
-        d, k = len(x), count(self.ratio, len(x))
-        sample = top_k.strided(x, self.sample, at.own.fold("sampled_k", d).seed)
-        rank = round(_AIM * k * len(sample) / d) if d else 0
-        if not _TELLING <= rank <= len(sample):
+        sample = self._sample(x, at)
+        rank = self._threshold_rank(len(sample), len(x))
+        return self._choose(x, top_k.above(x, top_k.threshold_of(sample, rank)) if rank else None)
+
+    def take_sum(
+        self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Add, compare and clear each piece while it is in the cache; see `SumTaker`."""
+        sample = self._sample(residual, at)
+        rank = self._threshold_rank(len(sample), len(residual))
+        if not rank:
+            return None
+        threshold = top_k.threshold_of(sample + self._sample(update, at), rank)
+        if not math.isfinite(threshold):
+            return None
+        candidates = top_k.move_and_find_above(residual, update, threshold)
+        if not candidates.magnitudes.isfinite().all():
+            require_finite(residual)
+        chosen = self._choose(residual, candidates)
+        return top_k.take(residual, chosen), (self.encode_indices(chosen, len(residual)),), True
+
+    def _sample(self, x: Tensor, at: StepContext) -> Tensor:
+        return top_k.strided(x, self.sample, at.own.fold("sampled_k", len(x)).seed)
+
+    def _threshold_rank(self, sampled: int, d: int) -> int:
+        """Return the rank of the threshold in a sample of so many entries; 0 if it would hold too few large ones."""
+        rank = round(_AIM * count(self.ratio, d) * sampled / d) if d else 0
+        return rank if _TELLING <= rank <= sampled else 0
+
+    def _choose(self, x: Tensor, candidates: top_k.Chosen | None) -> Tensor:
+        """Return the indices of the candidates, or those of the k largest entries if there are too few candidates."""
+        k = count(self.ratio, len(x))
+        if candidates is None or len(candidates.indices) < _FEWEST * k:
             return top_k.largest(x, k).indices
-        candidates = top_k.above(x, top_k.threshold_of(sample, rank))
-        if len(candidates.indices) < _FEWEST * k:
-            return top_k.largest(x, k).indices
-        return top_k.most(candidates, self.at_most(d)).indices
+        return top_k.most(candidates, self.at_most(len(x))).indices
 
 
 EXAMPLES = (SampledK(0.1), SampledK(1.0), SampledK())

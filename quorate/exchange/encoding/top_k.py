@@ -67,6 +67,33 @@ def above(x: Tensor, threshold: float) -> Chosen:
     return Chosen(torch.from_numpy(np.concatenate(indices)), torch.from_numpy(np.concatenate(magnitudes)))
 
 
+def move_and_find_above(x: Tensor, update: Tensor, threshold: float) -> Chosen:
+    """Add an update to x, set the update to zero, and return `above(x, threshold)`; one pass over both.
+
+    Args:
+        x: (d,), float32, contiguous, on the CPU.
+        update: like x.
+        threshold: a finite float32, at least 0. Unlike in `above`, NaN exceeds it.
+    """
+    sums, added = _array(x), _array(update)
+    # Without their signs, the bits of floating-point numbers are ordered like their values, and NaN is the largest.
+    limit = np.float32(threshold).view(np.int32)
+    magnitudes, mask = np.empty(min(_PIECE, len(x)), np.int32), np.empty(min(_PIECE, len(x)), np.bool_)
+    flags = np.empty(-(-len(x) // 8), np.uint8)  # one bit for each entry
+    for start in range(0, len(x), _PIECE):
+        piece, addend = sums[start : start + _PIECE], added[start : start + _PIECE]
+        with np.errstate(over="ignore", invalid="ignore"):
+            np.add(piece, addend, out=piece)
+        addend.view(np.uint8).fill(0)
+        np.bitwise_and(piece.view(np.int32), 0x7FFFFFFF, out=magnitudes[: len(piece)])
+        np.greater(magnitudes[: len(piece)], limit, out=mask[: len(piece)])
+        flags[start // 8 : (start + _PIECE) // 8] = np.packbits(mask[: len(piece)])
+    occupied = np.flatnonzero(flags != 0)
+    bits = np.flatnonzero(np.unpackbits(flags[occupied]).view(np.bool_))
+    indices = 8 * occupied[bits >> 3] + (bits & 7)
+    return Chosen(torch.from_numpy(indices), torch.from_numpy(np.abs(sums[indices])))
+
+
 def plain_above(x: Tensor, threshold: float) -> Chosen:
     """Do the same as `above`, by its definition."""
     index = (x.abs() > threshold).nonzero()[:, 0]

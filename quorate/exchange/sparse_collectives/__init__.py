@@ -28,7 +28,7 @@ from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, parts_of, sparsifier_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, parts_of, quantizer_of, sparsifier_of
 from quorate.exchange.encoding import index_coding
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -81,6 +81,7 @@ class SparseMessage:
         update: this worker's, (d,); its memory is free for other use.
         at: the step.
         weights: one per worker, which sum to 1; None: all equal.
+        is_cleared: whether the codec has set the update to zero.
     """
 
     message: Message
@@ -90,15 +91,22 @@ class SparseMessage:
     update: Tensor
     at: StepContext
     weights: Sequence[float] | None = None
+    is_cleared: bool = False
 
     def total(self, messages: Sequence[Message]) -> Tensor:
         """Return the weighted sum (d,) of the decoded messages of all workers, which are in the order of ranks."""
 
         def add_up() -> Tensor:
+            checked = list(require_shapes(messages, self.like, self.codec))
+            weights = [1 / len(messages)] * len(messages) if self.weights is None else self.weights
+            if self.update.is_cpu and (found := quantizer_of(self.codec, len(self.update))):
+                quantizer, scale = found
+                total = torch.empty_like(self.update) if self._holds_message else self.update
+                quantizer.sum_into(total, checked, [weight * scale for weight in weights])
+                return total
             total = self.zeros()
-            for rank, (head, *side) in enumerate(require_shapes(messages, self.like, self.codec)):
-                weight = 1 / len(messages) if self.weights is None else self.weights[rank]
-                self.codec.add(total, head, tuple(side), weight, self.at._replace(rank=rank))
+            for rank, (head, *side) in enumerate(checked):
+                self.codec.add(total, head, tuple(side), weights[rank], self.at._replace(rank=rank))
             return total
 
         return once_in_simulation(messages, add_up, self.codec, SparseMessage, self.weights)
@@ -110,9 +118,15 @@ class SparseMessage:
 
     def zeros(self) -> Tensor:
         """Return a vector (d,) of zeros, in the update's memory if the message does not use it; call it once."""
+        if self._holds_message:
+            return torch.zeros_like(self.update)
+        return self.update if self.is_cleared else self.update.zero_()
+
+    @property
+    def _holds_message(self) -> bool:
+        """Whether the message uses the update's memory."""
         memory = self.update.untyped_storage().data_ptr()
-        used = any(tensor.untyped_storage().data_ptr() == memory for tensor in self.message)
-        return torch.zeros_like(self.update) if used else self.update.zero_()
+        return any(tensor.untyped_storage().data_ptr() == memory for tensor in self.message)
 
     def load(self) -> Load:
         """Return the size of the messages."""
