@@ -220,10 +220,14 @@ class ClientManager:
         rand = self._rand.fold("selection", round, requests)
         return self.settings.selection(candidates, count, rand, known)
 
-    def request(self, round: int) -> Request:
-        """Return the request of a round: the encoded broadcast, and the factor of the learning rate."""
+    def request(self, round: int, ends_first: bool = False) -> Request:
+        """Return the request of a round: the encoded broadcast, and the factor of the learning rate.
+
+        Args:
+            ends_first: See `ServerModel.broadcast`.
+        """
         self._round, factor = round, self.settings.learning_rate(round, self._server.size)
-        request = Request(round, self.model.broadcast(round), {} if factor == 1 else {"factor": factor})
+        request = Request(round, self.model.broadcast(round, ends_first), {} if factor == 1 else {"factor": factor})
         if self._proofs is not None:
             self._proofs.begin(request)
         return request

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import NamedTuple
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -13,7 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged, described, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
 from quorate.core.prng import StepContext
-from quorate.core.trees import Tree, branch, leaf
+from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs import Codec, Plain
 from quorate.exchange.codecs._cast import Cast
 from quorate.exchange.codecs._quantizer import Quantizer
@@ -22,7 +23,7 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply, client_measures
-from quorate.federated.algorithms import Algorithm, Combined
+from quorate.federated.algorithms import Algorithm, Averaging, Combined
 from quorate.federated.client import uplink_context
 from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
@@ -36,11 +37,15 @@ from quorate.federated.protected_updates import (
     Revealed,
 )
 from quorate.federated.protection import choose_protection
+from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large, measure_square, read_pieces, sum_pieces
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
+from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
 
 CACHE_BYTES = 1 << 29
 """Memory for decoded updates, where the aggregator needs only their sum; updates beyond it are decoded once more."""
+_CACHE_BYTES_OF_FILES = 1 << 24  # the same on a real server, whose memory must not grow with the number of clients
+_ALIGNMENT = 64  # bytes, of the tensors that PyTorch allocates
 _NUMBERS = ("samples", "loss", "steps")  # of every reply
 _UPDATE = "update"  # what algorithms call the difference of the parameters
 _STATISTICS = ("samples", "losses", "seconds", "rates", "times", "since")  # the fields of `ClientStatistics`
@@ -87,9 +92,11 @@ class ServerModel:
     ) -> None:
         self._training, self._uplink, self._downlink = training, uplink, downlink
         self._algorithm, self._optimizer, self._size = algorithm, optimizer, size
-        self.parameters = training.initial().clone()
-        self._algorithm_state = algorithm.init(self.parameters)
-        self._optimizer_state = optimizer.init(self.parameters)
+        self.parameters = self._initial = training.initial()
+        """(d,), read-only; `update` copies them first if they are the initial ones, or a request still holds them."""
+        self._loan: Callable[[], object] = lambda: None
+        self._algorithm_state = _without_views(algorithm.init(self.parameters), self.parameters)
+        self._optimizer_state = _without_views(optimizer.init(self.parameters), self.parameters)
         self._downlink_state: dict[str, Tree] = {}
         self._templates = dict(algorithm.says(training.initial(), training.layout))
         self._validated: dict[tuple[int, int], _Validated] = {}
@@ -123,8 +130,10 @@ class ServerModel:
         }
 
     def load(self, state: Tree) -> None:
-        """Continue from a state that `state` returned."""
-        self.parameters = leaf(state, "parameters").clone()
+        """Continue from a state that `state` returned; its tensors are given away."""
+        given = leaf(state, "parameters")
+        is_aligned = given.data_ptr() % _ALIGNMENT == 0  # the last bits of a matrix product may depend on it
+        self.parameters = given if given is self._initial or (is_large(given) and is_aligned) else given.clone()
         self._algorithm_state, self._optimizer_state = branch(state, "algorithm"), branch(state, "outer")
         downlink, known = branch(state, "downlink"), branch(state, "known")
         self._downlink_state = {name: branch(downlink, name) for name in downlink}
@@ -135,10 +144,13 @@ class ServerModel:
             self._private.load(branch(state, "privacy"))
         self._forget_replies()
 
-    def broadcast(self, round: int) -> dict[str, Message]:
+    def broadcast(self, round: int, ends_first: bool = False) -> dict[str, Message]:
         """Encode the tensors that clients receive in a round; the state of a codec lasts from one round to the next.
 
-        They share no memory with the parameters, which `update` writes to.
+        `update` does not change them.
+
+        Args:
+            ends_first: Whether the caller drops them before `update`, so that large parameters need no copy.
         """
         messages, self._round = {}, round
         for name, tensor in sorted(
@@ -146,8 +158,25 @@ class ServerModel:
         ):
             at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
             state = self._downlink_state[name] if name in self._downlink_state else self._downlink.init(tensor)
-            messages[name], self._downlink_state[name] = self._downlink.encode(tensor.clone(), state, at)
+            is_unchanged = tensor is self.parameters and isinstance(self._downlink.codec, Identity)
+            sent = self._lend() if ends_first and is_unchanged and is_large(tensor) else tensor.clone()
+            messages[name], self._downlink_state[name] = self._downlink.encode(sent, state, at)
         return messages
+
+    def _lend(self) -> Tensor:
+        """Return the parameters without a copy; `_loan` tells whether the result, or any view of it, is still used."""
+        if self.parameters.device.type != "cpu":
+            return self.parameters.clone()
+        if self._loan() is not None:
+            self._own_parameters()
+        array = self.parameters.view(torch.uint8).numpy()
+        self._loan = weakref.ref(array)  # the storage of the result holds the array
+        return torch.from_numpy(array).view(self.parameters.dtype)
+
+    def _own_parameters(self) -> None:
+        """Copy the parameters if others read them."""
+        if self.parameters is self._initial or self._loan() is not None:
+            self.parameters, self._loan = self.parameters.clone(), lambda: None
 
     def validate(self, reply: Reply) -> str | None:
         """Return why a reply can't be used; None if it can.
@@ -169,13 +198,18 @@ class ServerModel:
                 update = self._uplink.decode(message, like, self._context(name, reply))
             except (QuorateError, LookupError) as error:
                 return f"its `{name}` can't be decoded: {error}"
-            square = float(torch.vdot(update, update).real)
-            if not math.isfinite(square) and not update.isfinite().all():
+            if self._private is not None or not is_large(like):  # clipping depends on the last bits of the length
+                square = measure_square([update])
+            elif self._reads_pieces([reply], like):
+                square = measure_square(read_pieces(cast(ReplyInFile, reply), name, like))
+            else:
+                square = measure_square(update.split(PIECE))
+            if square is None:
                 return f"its `{name}` holds NaN or infinity"
             if name == _UPDATE:
                 norm = square**0.5
             decoded[name] = update
-        self._validated[reply.client, reply.round] = _Validated(reply, self._cached(decoded), norm)
+        self._validated[reply.client, reply.round] = _Validated(reply, self._cached(reply, decoded), norm)
         return None
 
     def _validate_protected(self, reply: Reply) -> str | None:
@@ -190,7 +224,12 @@ class ServerModel:
             return f"its `{NAME}` can't be read: {error}"
         return None if _fits(message, like) else f"its `{NAME}` is {described(message)}, not {described(like)}"
 
-    def _cached(self, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
+        """Return whether updates like this one are read from the replies' files in pieces."""
+        is_plain = is_large(like) and isinstance(self._uplink.codec, Identity)
+        return is_plain and all(isinstance(reply, ReplyInFile) for reply in replies)
+
+    def _cached(self, reply: Reply, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the decoded updates of a reply if they are to be kept until the end of the round, else {}."""
         codec = self._uplink.codec
         if isinstance(codec, Identity):
@@ -198,7 +237,8 @@ class ServerModel:
         if self._uplink.needs_individual_updates:
             return decoded  # the aggregator needs all of them in memory anyway
         size = self._cached_bytes + size_in_bytes(tuple(decoded.values()))
-        if size > CACHE_BYTES or not all(_adds_all_entries(codec, len(update)) for update in decoded.values()):
+        most = _CACHE_BYTES_OF_FILES if hasattr(reply, "read_piece") else CACHE_BYTES
+        if size > most or not all(_adds_all_entries(codec, len(update)) for update in decoded.values()):
             return {}
         self._cached_bytes = size
         return decoded
@@ -250,6 +290,43 @@ class ServerModel:
         total = sum(counts)
         weights = [count / total if total else 1 / len(counts) for count in counts]
         norms = [found.norm for reply in replies if (found := self._validated.get((reply.client, reply.round)))]
+        share = total / undiscounted if undiscounted else 1.0
+        self._own_parameters()
+        if revealed is None and self._steps_in_pieces(replies):
+            stepped = {"step_norm": self._step_in_pieces(replies, weights, share if damped else 1.0)}
+        else:
+            stepped = self._step(replies, weights, discounts, share, damped, revealed)
+        self._forget_replies()
+        for reply in replies:
+            if revealed is None:
+                self.learn("losses", reply.client, reply.numbers["loss"])
+            self.learn("samples", reply.client, reply.numbers["samples"])
+        loss = sum(weight * each["loss"] for weight, each in zip(weights, numbers, strict=True))
+        loss = loss if revealed is None else revealed.loss
+        loss = math.nan if hides_losses(privacy_of(self._uplink)) else loss
+        left_out = 0 if revealed is None else sum(reply.client in revealed.invalid for reply in replies)
+        metrics = {"clients": float(len(replies) - left_out), **stepped}
+        for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
+            if count := sum(name in each for each in numbers):
+                metrics[name] = float(count)
+        known = [norm for norm in norms if norm < math.inf]  # not of replies that were accepted before a crash
+        return loss, metrics | ({"client_norm": sum(known) / len(known)} if known else {})
+
+    def _step(
+        self,
+        replies: Sequence[Reply],
+        weights: Sequence[float],
+        discounts: Sequence[float] | None,
+        share: float,
+        damped: bool,
+        revealed: Revealed | None,
+    ) -> dict[str, float]:
+        """Aggregate whole updates, step the model, and return the metrics of the step; see `update`.
+
+        Args:
+            weights: Those of the replies, which sum to 1.
+            share: The part of the replies' weight that their discounts leave.
+        """
         private, factors, lengths = self._private, weights, list[float]()
         if private is not None and revealed is None:
             lengths = [self._norm(reply) for reply in replies]
@@ -259,7 +336,7 @@ class ServerModel:
         else:
             aggregates = dict(revealed.updates)
             if private is not None:
-                used = total / undiscounted * sum(count > 0 for count in counts)  # updates, less their discounts
+                used = share * sum(count > 0 for count in revealed.counts)  # updates, less their discounts
                 aggregates = {name: private.shared_out(mean, used) for name, mean in aggregates.items()}
         if self._uplink.on_update is not None and _UPDATE in aggregates:
             at = StepContext(self._round, 0, self._size, self._training.rand)
@@ -270,32 +347,48 @@ class ServerModel:
         pseudo_gradient, self._algorithm_state = self._algorithm.server(
             self.parameters,
             self._algorithm_state,
-            Combined(aggregates, weights, numbers, self._size),
+            Combined(aggregates, weights, [reply.numbers for reply in replies], self._size),
             self._training.layout,
         )
         buffers = self._training.layout.buffers
         if buffers and _UPDATE in aggregates and len(aggregates[_UPDATE]) == len(pseudo_gradient):
             # Corrections of the algorithm are for gradients: buffers are averaged.
             pseudo_gradient = torch.cat([pseudo_gradient[:-buffers], aggregates[_UPDATE][-buffers:]])
-        if damped and undiscounted:
-            pseudo_gradient = pseudo_gradient * (total / undiscounted)
+        if damped and share != 1:
+            pseudo_gradient = pseudo_gradient * share
         self.parameters, self._optimizer_state = outer_step(
             self._optimizer, self.parameters, pseudo_gradient, self._optimizer_state, buffers
         )
-        for reply in replies:
-            if revealed is None:
-                self.learn("losses", reply.client, reply.numbers["loss"])
-            self.learn("samples", reply.client, reply.numbers["samples"])
-        loss = sum(weight * each["loss"] for weight, each in zip(weights, numbers, strict=True))
-        loss = loss if revealed is None else revealed.loss
-        loss = math.nan if hides_losses(privacy_of(self._uplink)) else loss
-        left_out = 0 if revealed is None else sum(reply.client in revealed.invalid for reply in replies)
-        metrics = {"clients": float(len(replies) - left_out), "step_norm": float(pseudo_gradient.norm()), **noted}
-        for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
-            if count := sum(name in each for each in numbers):
-                metrics[name] = float(count)
-        known = [norm for norm in norms if norm < math.inf]  # not of replies that were accepted before a crash
-        return loss, metrics | ({"client_norm": sum(known) / len(known)} if known else {})
+        pieces = pseudo_gradient.split(PIECE) if is_large(pseudo_gradient) else [pseudo_gradient]
+        return {"step_norm": math.hypot(*(float(piece.norm()) for piece in pieces)), **noted}
+
+    def _steps_in_pieces(self, replies: Sequence[Reply]) -> bool:
+        """Return whether each piece of the sum can change the parameters at once, as in plain federated averaging."""
+        return (
+            type(self._optimizer) is Sgd
+            and getattr(self._algorithm.server, "__func__", None) is Averaging.server
+            and self._templates.keys() == {_UPDATE}
+            and self._templates[_UPDATE].shape == self.parameters.shape
+            and self._private is None
+            and not self._uplink.needs_individual_updates
+            and self._reads_pieces(replies, self._templates[_UPDATE])
+        )
+
+    def _step_in_pieces(self, replies: Sequence[Reply], weights: Sequence[float], factor: float) -> float:
+        """Step the model like `_step`, but without memory for the sum, and return the length of the step."""
+        at, lengths = StepContext(self._round, 0, self._size, self._training.rand), list[float]()
+        first_buffer = len(self.parameters) - self._training.layout.buffers
+        for number, piece in enumerate(self._sum_pieces(_UPDATE, replies, weights)):
+            if self._uplink.on_update is not None:
+                self._uplink.on_update(piece, at)
+            step, stop = piece if factor == 1 else piece.mul_(factor), number * PIECE + len(piece)
+            buffers = min(len(piece), max(0, stop - first_buffer))
+            outer_step(self._optimizer, self.parameters[number * PIECE : stop], step, {}, buffers)
+            lengths.append(float(step.norm()))
+        return math.hypot(*lengths)
+
+    def _sum_pieces(self, name: str, replies: Sequence[Reply], weights: Sequence[float]) -> Iterator[Tensor]:
+        return sum_pieces(cast(Sequence[ReplyInFile], replies), weights, name, self._templates[name])
 
     def _norm(self, reply: Reply) -> float:
         """Return the length of an update, also of one that was accepted before a crash."""
@@ -320,6 +413,11 @@ class ServerModel:
                 )
             clients = [reply.client for reply in replies]
             return uplink.combine(updates, weights, self._context(name, replies[-1]), clients)
+        if self._reads_pieces(replies, like):
+            total = torch.empty_like(like)
+            for place, piece in zip(total.split(PIECE), self._sum_pieces(name, replies, weights), strict=True):
+                place.copy_(piece)
+            return total
         total = empty_sum(like) if isinstance(uplink.codec, Identity) else torch.zeros_like(like)
         lazy_sum = UpdateSum()
         for reply, weight in zip(replies, weights, strict=True):
@@ -340,6 +438,12 @@ class ServerModel:
 
     def _context(self, name: str, reply: Reply) -> StepContext:
         return uplink_context(self._training, self._size, name, reply.client, reply.round)
+
+
+def _without_views(state: Tree, tensor: Tensor) -> Tree:
+    """Return a state with copies of those of its tensors that share memory with a read-only one."""
+    address = tensor.untyped_storage().data_ptr()
+    return map_tree(lambda each: each.clone() if each.untyped_storage().data_ptr() == address else each, state)
 
 
 def _fits(message: Message, limits: Message) -> bool:

@@ -6,13 +6,16 @@ they are read, so that neither needs a second copy in memory.
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import json
 import mmap
 import os
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, cached_property
 from pathlib import Path
+from typing import IO, Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -25,6 +28,10 @@ from quorate.core.messages import Message, Ragged
 from quorate.core.trees import Tree, leaves, nest
 from quorate.network.frames import Spec
 
+WRITE_BACK_BYTES = 1 << 24
+"""The number of written bytes after which `start_write_back` is worth a call."""
+_SYNC_FILE_RANGE_WRITE = 2
+_HASH_BYTES, _HASH_THREADS = 1 << 24, 4  # from which chunks are hashed in several threads, and in how many
 _ALIGNMENT = 64  # bytes
 _SAFETENSORS_NAMES = {
     torch.float64: "F64",
@@ -153,7 +160,11 @@ class Blob:
     def chunks(self) -> tuple[str, ...]:
         """The SHA-256 of every chunk."""
         count = -(-self.bytes // self.chunk)
-        return tuple(_sha256(self.chunk_at(number)) for number in range(count))
+        chunks = map(self.chunk_at, range(count))
+        if self.bytes < _HASH_BYTES:
+            return tuple(map(_sha256, chunks))
+        with ThreadPoolExecutor(_HASH_THREADS, "hash") as pool:  # all clients wait for this
+            return tuple(pool.map(_sha256, chunks))
 
     @cached_property
     def sha256(self) -> str:
@@ -207,7 +218,10 @@ def save_tree(path: Path, tree: Tree, durable: bool = True) -> None:
     """
     header: dict[str, object] = {}
     offset, tensors = 0, []
-    for name, leaf in leaves(tree):
+    # The largest tensor is first, so that it is aligned in a mapping of the file, and can be used without a copy.
+    for name, leaf in sorted(
+        leaves(tree), key=lambda each: (-each[1].numel() * each[1].element_size(), each[0].count("."))
+    ):
         tensor = leaf.detach().cpu().contiguous()
         count = tensor.numel() * tensor.element_size()
         header[name] = {
@@ -218,13 +232,15 @@ def save_tree(path: Path, tree: Tree, durable: bool = True) -> None:
         offset += count
         tensors.append(tensor)
     text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
+    text += b" " * (-(8 + len(text)) % _ALIGNMENT)
     temporary = path.with_name(f".{path.name}.part")
     with temporary.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
         for tensor in tensors:
-            if tensor.numel():
-                file.write(tensor.reshape(-1).view(torch.uint8).numpy().data)
+            content = _bytes_of(tensor) if tensor.numel() else b""
+            for start in range(0, len(content), WRITE_BACK_BYTES):
+                if file.write(content[start : start + WRITE_BACK_BYTES]) == WRITE_BACK_BYTES and durable:
+                    start_write_back(file)
         if durable:
             file.flush()
             sync_descriptor(file.fileno(), data_only=True)
@@ -244,6 +260,17 @@ def load_tree(path: Path) -> Tree:
             return nest({name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118 - no mapping
     except (SafetensorError, OSError) as error:
         raise RunError(f"`{path}` is missing or damaged: {error}") from error
+
+
+def start_write_back(file: IO[bytes]) -> None:
+    """Have Linux begin to write a file to the disk, so that a later sync waits less; this guarantees nothing."""
+    if (sync_file_range := _find_sync_file_range()) is not None:
+        sync_file_range(file.fileno(), ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
+
+
+@cache
+def _find_sync_file_range() -> Any:
+    return getattr(ctypes.CDLL(None), "sync_file_range", None)
 
 
 def sync_file(path: Path) -> None:

@@ -150,7 +150,7 @@ async def federated(
         for number in range(start, settings.rounds):
             if best.has_ended:
                 break
-            round = Round(server, clients, policy, clients.request(number))
+            round = Round(server, clients, policy, clients.request(number, ends_first=not late_too))
             if number == start:
                 round.resume()
             while True:

@@ -22,11 +22,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, TypeVar
 
+import torch
 from pydantic import TypeAdapter
+from torch import Tensor
 
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import RunError
@@ -36,11 +39,13 @@ from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.network.frames import MalformedMessage, Spec
 from quorate.network.identity.client_registry import number_and_predecessors, registration
 from quorate.network.serialization import (
+    WRITE_BACK_BYTES,
     byte_ranges,
     deserialize,
     load_tree,
     map_tensor,
     save_tree,
+    start_write_back,
     sync_file,
     sync_folder,
 )
@@ -94,6 +99,25 @@ class StoredReply:
     def message(self, name: str) -> Message:
         return deserialize(self.specs, map_tensor(self.path, byte_ranges(self.specs)[1]))[name]
 
+    def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
+        """Fill a tensor (n,) with the entries of a message's first tensor from `start` on, and return it.
+
+        Unlike the pages of a mapping, what is read does not add up in the memory of the process.
+
+        Raises:
+            RunError: if the file is too short.
+        """
+        with self.path.open("rb") as file:
+            file.seek(self._offsets[name] + start * out.element_size())
+            if file.readinto(out.view(torch.uint8).numpy().data) != out.nbytes:
+                raise RunError(f"`{self.path}` is damaged: it is shorter than its reply", _BACKUP)
+        return out
+
+    @cached_property
+    def _offsets(self) -> dict[str, int]:
+        """Where each message begins in the file."""
+        return {spec.name: row[0][0] for spec, row in zip(self.specs, byte_ranges(self.specs)[0], strict=True) if row}
+
     @property
     def bytes(self) -> int:
         """The bytes of its tensors, as sent."""
@@ -136,7 +160,7 @@ class PartialReply:
         with part.open("rb") as file:
             while block := file.read(1 << 20):
                 self._digest.update(block)
-        self.received = header.start
+        self.received, self._in_cache = header.start, 0
         self._lock = threading.Lock()
         self._writing: asyncio.Future[None] | None = None
 
@@ -173,7 +197,10 @@ class PartialReply:
         with self._lock:
             if not self._file.closed:
                 self._digest.update(content)
-                self._file.write(content)
+                self._in_cache += self._file.write(content)
+                if self._in_cache >= WRITE_BACK_BYTES:
+                    start_write_back(self._file)
+                    self._in_cache = 0
 
     async def finish(self, path: Path) -> None:
         """Verify the bytes, and move the file to `path`, durably.

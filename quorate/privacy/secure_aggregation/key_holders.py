@@ -322,7 +322,7 @@ class KeyHolders:
         rows = []
         for upload in uploads:
             *masked, envelope = upload.message()
-            rows.append(envelope)
+            rows.append(envelope.clone())  # a view would keep the whole upload in memory
             for sum, part in zip(total, masked, strict=True):
                 sum.add_(part, alpha=upload.weight)
         weights = torch.tensor([upload.weight for upload in uploads], dtype=torch.int32)

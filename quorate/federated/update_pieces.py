@@ -1,0 +1,61 @@
+"""Reads and sums uncompressed updates in pieces, so that a server never has a whole one in memory.
+
+Every entry goes through the same operations as in a sum of whole updates, so the result has the same bits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol, runtime_checkable
+
+import torch
+from torch import Tensor
+
+from quorate.core.missing_gradients import empty_sum, mark
+
+PIECE = 1 << 18
+"""Number of entries of a piece: it fits into the processor's cache, and is a multiple of every vector width."""
+LARGE_BYTES = 1 << 24
+"""The size above which an update is read in pieces."""
+
+
+@runtime_checkable
+class ReplyInFile(Protocol):
+    """A reply whose tensors are in a file."""
+
+    def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
+        """Fill a tensor (n,) with the entries of a message's first tensor from `start` on, and return it."""
+
+
+def is_large(like: Tensor) -> bool:
+    """Return whether updates like this one (d,) are worth reading in pieces."""
+    return like.numel() * like.element_size() > LARGE_BYTES
+
+
+def read_pieces(reply: ReplyInFile, name: str, like: Tensor) -> Iterator[Tensor]:
+    """Yield the pieces of an update (d,); each one overwrites the one before."""
+    buffer = like.new_empty(PIECE)
+    for start in range(0, len(like), PIECE):
+        yield reply.read_piece(name, start, buffer[: len(like) - start])
+
+
+def sum_pieces(replies: Sequence[ReplyInFile], weights: Sequence[float], name: str, like: Tensor) -> Iterator[Tensor]:
+    """Yield the pieces of the weighted sum of updates (d,), in the order given; each one overwrites the one before."""
+    total, buffer = empty_sum(like[:PIECE]), like.new_empty(PIECE)
+    for start in range(0, len(like), PIECE):
+        piece = mark(total[: len(like) - start])
+        for reply, weight in zip(replies, weights, strict=True):
+            piece.add_(reply.read_piece(name, start, buffer[: len(piece)]), alpha=weight)
+        yield piece
+
+
+def measure_square(pieces: Iterable[Tensor]) -> float | None:
+    """Return the squared length of a vector, which may overflow; None if an entry is NaN or infinite."""
+    total = 0.0
+    for piece in pieces:
+        square = float(torch.vdot(piece, piece).real)
+        if not math.isfinite(square) and not piece.isfinite().all():
+            return None
+        total += square
+    return total
