@@ -28,6 +28,7 @@ from quorate.runs.run import start as run
 from quorate.runs.trackers.selection import Track, use_trackers
 
 if TYPE_CHECKING:
+    import torch
     from rich.table import Table
 
     from quorate.runs.report.target import Target
@@ -204,17 +205,27 @@ def load(folder: Path | str) -> Run:
     return Run(Path(folder))
 
 
-def resume(folder: Path | str, data: Path | str | None = None, *, track: Track = None) -> Run:
+def resume(
+    folder: Path | str,
+    data: Path | str | None = None,
+    *,
+    track: Track = None,
+    device: str | torch.device | None = None,
+    threads: int | None = None,
+) -> Run:
     """Continue a run that was stopped, from its last checkpoint.
 
     Args:
         data: the folder of data sets, if it has moved.
         track: trackers, as in `run`. They continue their runs; of a finished run, they receive what they lack.
+        device: where the model computes from now on, as in `run`; None for the same device as before.
+        threads: the number of PyTorch's threads from now on; None for as many as before.
     """
     recipe = run_folder.recipe_of(Path(folder))
     with use_trackers(track), progress_bar(recipe.steps) as progress:
         files, show = None if data is None else Path(data), shown() and not in_notebook()
-        result = resume_run(Path(folder), files, progress, show=show)
+        named = None if device is None else str(device)
+        result = resume_run(Path(folder), files, progress, show=show, device=named, threads=threads)
         if in_notebook() and "steps" in result:  # real processes don't move the bar
             progress(result["steps"], {})
     return Run(Path(folder))

@@ -4,7 +4,8 @@ Its tensors claim to be on `cuda:0`, and refuse what CUDA refuses: tensors of th
 the CPU. Collectives have NCCL's rules: `wait` returns before the GPU is done, a lost rank never shows, some types of
 numbers are missing. Single messages between two ranks are refused, because their order could block both.
 
-It knows nothing of speed, of Triton's kernels, or of copies that are still under way.
+It knows nothing of speed, of CUDA's rounding, of the batching rules of `vmap`,
+of Triton's kernels, or of copies that are still under way.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from operator import itemgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,6 +33,8 @@ from tests.copies import copying
 DEVICE = torch.device("cuda", 0)
 CALLS: list[str] = []
 """The functions of `torch.cuda` that were called: a run on the CPU calls none."""
+BACKWARD_PASSES: list[str] = []
+"""An entry for each backward pass on the GPU since `install`."""
 
 _FACTORIES = (
     "arange as_tensor empty empty_like eye full full_like linspace ones ones_like rand rand_like randint randn"
@@ -63,6 +67,8 @@ class CudaTensor(Tensor):
         if name in ("numpy", "__array__"):
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         _require_one_device(name, args, kwargs)
+        if name in ("backward", "grad"):
+            BACKWARD_PASSES.append(name)
         device = torch.device(kwargs.get("device") or DEVICE)
         if kwargs.get("device") is not None:
             kwargs["device"] = "cpu" if device.type == "cuda" else device
@@ -174,6 +180,42 @@ def _made(make: Callable[..., Any]) -> Callable[..., Any]:
     return factory
 
 
+def _mapped(function: Callable[..., Any], in_dims: Sequence[int | None], **settings: Any) -> Callable[..., Any]:
+    """Stand in for `torch.vmap`, in which tensors would lose their device: on the GPU, it is a loop."""
+
+    def loop(*args: Any) -> Any:
+        if not any(isinstance(each, CudaTensor) for each in tree_leaves(args)):
+            return torch.vmap(function, in_dims=tuple(in_dims), **settings)(*args)
+        count = next(len(tree_leaves(each)[0]) for each, dim in zip(args, in_dims, strict=True) if dim == 0)
+        rows = [
+            function(
+                *(
+                    each if dim is None else tree_map(itemgetter(row), each)
+                    for each, dim in zip(args, in_dims, strict=True)
+                )
+            )
+            for row in range(count)
+        ]
+        return tree_map(lambda *parts: torch.stack(parts), *rows)
+
+    return loop
+
+
+def _differentiated(function: Callable[..., Any], has_aux: bool = False) -> Callable[..., Any]:
+    """Stand in for `torch.func.grad` with `has_aux`, and else for `grad_and_value`; on the GPU, it is autograd."""
+
+    def derivative(at: Any, *more: Any) -> Any:
+        if not isinstance(tree_leaves(at)[0], CudaTensor):
+            return (torch.func.grad if has_aux else torch.func.grad_and_value)(function, has_aux=has_aux)(at, *more)
+        with torch.enable_grad():
+            at = tree_map(lambda each: each.detach().requires_grad_(), at)
+            value, other = function(at, *more) if has_aux else [function(at, *more)] * 2
+            value.backward()
+        return tree_map(lambda each: torch.zeros_like(each) if each.grad is None else each.grad, at), other.detach()
+
+    return derivative
+
+
 class _Event:
     """A point in the GPU's stream."""
 
@@ -245,6 +287,13 @@ def install(patch: pytest.MonkeyPatch, gpus: int = 1) -> None:
     """Give this process GPUs of its own until the patch is undone."""
     from quorate.exchange.encoding import kernels
 
+    BACKWARD_PASSES.clear()
+    for module, derivative in (
+        ("privacy.differential.example_level", "grad"),
+        ("training.batched_gradients", "grad_and_value"),
+    ):
+        patch.setattr(f"quorate.{module}.vmap", _mapped)
+        patch.setattr(f"quorate.{module}.{derivative}", _differentiated)
     patch.setattr(Tensor, "to", _moved)
     patch.setattr(nn.Module, "to", _moved_module)
     patch.setattr(Rand, "generator", _generator_of)
@@ -275,6 +324,8 @@ def install(patch: pytest.MonkeyPatch, gpus: int = 1) -> None:
         "current_stream": lambda *_: SimpleNamespace(synchronize=lambda: None),
         "Event": _Event,
         "init": lambda: None,
+        "get_rng_state": lambda *_: _default.get_state(),
+        "set_rng_state": lambda state, *_: _default.set_state(state),
         "get_device_properties": lambda device: SimpleNamespace(uuid=f"GPU-{os.getpid()}-{device.index}"),
         "mem_get_info": lambda *_: (1 << 33, 1 << 34),
     }

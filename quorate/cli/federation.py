@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from quorate.cli.declarations import Command
+from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.federation_attendance import approve, attend, log, report
 from quorate.cli.federation_audits import audit, key
 from quorate.cli.federation_identity import (
@@ -48,6 +49,7 @@ from quorate.cli.options import (
     print_result,
     shown,
 )
+from quorate.core.devices import describe_unused_gpu
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import dated
@@ -189,6 +191,8 @@ def join(
     ] = None,
     proxy: Proxy = None,
     seed: Seed = None,
+    device: TrainingDevice = None,
+    threads: TrainingThreads = None,
 ) -> None:
     """Run a client of a federation until the run is finished; its data stays on this machine."""
     require_installed()
@@ -199,8 +203,12 @@ def join(
 
     use_proxy(proxy)
     chosen = runs.load_recipe(recipe, seed, None)
+    for hint in describe_unused_gpu() if device is None else ():
+        _log(hint)
     try:
-        measures = roles.join(bundle, chosen, data, parse_part(part), home, give_up, _log)
+        measures = roles.join(
+            bundle, chosen, data, parse_part(part), home, give_up, _log, device=device, threads=threads
+        )
     except KeyboardInterrupt:
         federated = chosen.plan(chosen.workers).federated
         _log("disconnected; the same command reconnects" if federated else "this client has left the run")

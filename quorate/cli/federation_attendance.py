@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.federation_identity import require_installed, write_output
 from quorate.cli.federation_queue import MetricsAddress, PageAddress, check_allowed_hosts
 from quorate.cli.options import INTERRUPTED, AllowHost, Json, Proxy, err_console, out_console
@@ -47,6 +48,8 @@ def attend(
     page: PageAddress = None,
     metrics: MetricsAddress = None,
     allow_host: AllowHost = None,
+    device: TrainingDevice = None,
+    threads: TrainingThreads = None,
 ) -> None:
     """Stay connected, and take part in each training that this site's rules allow; its data stay on this machine."""
     require_installed()
@@ -58,7 +61,7 @@ def attend(
     use_proxy(proxy)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
     try:
-        attendant = Attendant(bundle, folder, data, rules, code, _log)
+        attendant = Attendant(bundle, folder, data, rules, code, _log, device=device, threads=threads)
         with ExitStack() as served:
             if page is not None:
                 served.enter_context(_page(page, attendant, rules, bundle, hosts))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli.declarations import Command
+from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.extensions import extension
 from quorate.cli.options import Data, Machines, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
@@ -73,6 +74,8 @@ def predict(
             show_default=False,
         ),
     ] = None,
+    device: Device = None,
+    threads: Threads = None,
 ) -> None:
     """Predict with the model of a run: one line per input on standard output, measures on standard error.
 
@@ -81,6 +84,9 @@ def predict(
     from quorate.runs import final_model
     from quorate.serving import prediction_files
 
+    if private and device not in (None, "cpu"):
+        raise RunError("a private prediction computes on the CPU only", "leave out --device")
+    chosen = set_up_device("cpu" if private else device, threads, allows_mps=True)
     load = final_model.load if private or inputs is None else final_model.load_for_inputs
     final = load(run, data, client)
     if private:
@@ -90,6 +96,7 @@ def predict(
         raise RunError("--protocol chooses the protocol of a private prediction", f"--private --protocol {protocol}")
     if cluster is not None:
         raise RunError("--cluster describes the machines of a private prediction", "--private --cluster ...")
+    final_model.move_to(final, chosen)
     rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
     for note in () if rows is None else rows.notes:
         err_console.print(escape_controls(note), markup=False)

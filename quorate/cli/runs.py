@@ -15,6 +15,7 @@ from typing import Annotated, ParamSpec
 import typer
 
 from quorate.cli.declarations import Command
+from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.options import (
     Data,
     Json,
@@ -90,10 +91,13 @@ def run(
     seed: Seed = None,
     as_json: Json = False,
     track: Track = None,
+    device: TrainingDevice = None,
+    threads: TrainingThreads = None,
 ) -> None:
     """Run a recipe: simulated, on processes of this machine, or, started by torchrun, on a cluster."""
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
+    from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
 
     launched = engines.launched()
@@ -117,8 +121,12 @@ def run(
     workloads.of(loaded, loaded.workers).engine(loaded, where)
     chosen = runs.configured(loaded, seed, size, cluster)
     asked = engines.of(where).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
+    for hint in suggest_gpu(chosen, device) if hosts is None and not elastic else ():
+        log(hint)
     with workloads.progress(chosen, shown() and asked.shows_progress) as progress:
-        result = runs.begin(chosen, asked, chosen.workers, out, data, progress, log, show=shown())
+        result = runs.begin(
+            chosen, asked, chosen.workers, out, data, progress, log, show=shown(), device=device, threads=threads
+        )
     if result:  # of a cluster, only the first process has one
         print_result(result, run_folder.read(Path(result["run"])), as_json)
 
@@ -182,6 +190,8 @@ def resume(
         typer.Option(metavar="A,B,...", help="Continue a run of --hosts on these machines.", show_default=False),
     ] = None,
     track: Track = None,
+    device: TrainingDevice = None,
+    threads: TrainingThreads = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint; the result is that of an uninterrupted run."""
     from quorate.runs import engines, run_folder, workloads
@@ -191,11 +201,11 @@ def resume(
         if workers is not None or hosts is not None:
             option = "--workers" if hosts is None else "--hosts"
             raise RecipeError("started by torchrun, a run has torchrun's workers", f"leave out {option}")
-        if result := runs.resume(run, data, log=log):
+        if result := runs.resume(run, data, log=log, device=device, threads=threads):
             print_result(result, run_folder.read(run), as_json)
         return
     if runs.hosts_to_resume(run, hosts):
-        result = runs.resume(run, data, size=workers, log=log, hosts=hosts)
+        result = runs.resume(run, data, size=workers, log=log, hosts=hosts, device=device, threads=threads)
         print_result(result, run_folder.read(run), as_json)
         return
     facts = run_folder.read(run)
@@ -210,6 +220,6 @@ def resume(
     chosen = run_folder.recipe_of(run)
     show = shown() and engine.shows_progress and not facts.get("here")
     with workloads.progress(chosen, show) as progress:
-        result = runs.resume(run, data, progress, show=shown(), size=workers, log=log)
+        result = runs.resume(run, data, progress, show=shown(), size=workers, log=log, device=device, threads=threads)
     if result:
         print_result(result, run_folder.read(run), as_json)

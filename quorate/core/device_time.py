@@ -31,3 +31,5 @@ def finish(device: torch.device) -> None:
     """Wait until a device has done what it was given; communication may go on."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
+    elif device.type == "mps":
+        torch.mps.synchronize()

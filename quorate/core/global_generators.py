@@ -78,8 +78,23 @@ def set_seed(seed: int, device: torch.device | str) -> None:
         each.manual_seed(seed)
 
 
-def _torch_generators(device: torch.device | str) -> list[torch.Generator]:
+class _MpsGenerator:
+    """The generator of Apple's GPU, for which PyTorch has functions only."""
+
+    def get_state(self) -> torch.Tensor:
+        return torch.mps.get_rng_state()
+
+    def set_state(self, state: torch.Tensor) -> None:
+        torch.mps.set_rng_state(state)
+
+    def manual_seed(self, seed: int) -> None:
+        torch.mps.manual_seed(seed)
+
+
+def _torch_generators(device: torch.device | str) -> list[torch.Generator | _MpsGenerator]:
     device = torch.device(device)
+    if device.type == "mps":
+        return [torch.default_generator, _MpsGenerator()]
     if device.type != "cuda":
         return [torch.default_generator]
     torch.cuda.init()  # without it, there are no generators yet

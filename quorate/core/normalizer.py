@@ -102,7 +102,9 @@ def count_terms(function: Callable[..., Tensor], target: Tensor, options: Mappin
         if target.is_floating_point():  # probabilities (n, classes, ...): class weights are not in the denominator
             return float(target.numel() // target.shape[min(1, target.dim() - 1)])
         kept = target != options.get("ignore_index", IGNORED)
-        return float(kept.sum() if weight is None else weight.to(target.device)[target[kept].long()].double().sum())
+        return float(
+            kept.sum() if weight is None else weight.to(target.device)[target[kept].long()].cpu().double().sum()
+        )
     if function in (functional.mse_loss, functional.l1_loss) and weight is not None:
         return float(weight.double().sum())
     return float(target.numel() // target.shape[-1] if function in _OF_ROWS else target.numel())

@@ -8,8 +8,14 @@ import os
 import signal
 import sys
 import threading
+from typing import Literal
 
 _PR_SET_PDEATHSIG = 1
+
+
+def choose_start_method() -> Literal["forkserver", "spawn"]:
+    """Return how `multiprocessing` starts processes that use torch: on macOS, forking is not safe."""
+    return "spawn" if sys.platform == "darwin" else "forkserver"
 
 
 def end_with_parent() -> None:

@@ -66,7 +66,8 @@ class ProcessSettings(_Settings):
 
     Args:
         device: "cpu" (gloo), "cuda" (NCCL; one GPU per process), or "auto": a GPU where the machine has one for the
-            process, else the CPU. If both occur, all messages travel through the machines' memory, by gloo.
+            process, else the CPU. If both occur, all messages travel through the machines' memory, by gloo. Simulated
+            workers share the first GPU; without one, a simulation says so and uses the CPU.
         threads: torch's threads in each process; more than one may change the bits.
         timeout: seconds after which a collective fails that some rank has not joined.
         patience: seconds that an elastic run waits for enough workers before it stops.

@@ -15,6 +15,26 @@ def under_torchrun() -> bool:
     return all(name in os.environ for name in VARIABLES)
 
 
+def find_local_rank(rank: int) -> int:
+    """Return the number of this process among the ranks of its machine.
+
+    A launcher that sets no `LOCAL_RANK`, such as a PyTorchJob of Kubernetes, starts one process in each container.
+    """
+    return _read_local("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", alone=0, without_launcher=rank)
+
+
+def count_local_ranks(size: int) -> int:
+    """Return the number of ranks on this machine, of `size` in all; see `find_local_rank`."""
+    return _read_local("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", alone=1, without_launcher=size)
+
+
+def _read_local(*names: str, alone: int, without_launcher: int) -> int:
+    """Return the first of some variables, of which all but torchrun's count only under a launcher."""
+    if not under_torchrun():  # all ranks are on this machine
+        return int(os.environ.get(names[0], without_launcher))
+    return int(next((os.environ[name] for name in names if name in os.environ), alone))
+
+
 def again() -> str:
     """Return how torchrun was started on this machine, so that another command runs on the same ones."""
     machines, each = os.environ.get("GROUP_WORLD_SIZE"), os.environ.get("LOCAL_WORLD_SIZE", "1")

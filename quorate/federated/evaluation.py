@@ -168,7 +168,7 @@ class ClientEvaluator:
         """Whether the model's output can be indexed by samples; a loss may also need several tensors, or an object."""
         training, initial = self._training, self._training.initial()
         training.gradient.adopt(initial)
-        return isinstance(output_of(training.gradient.objective, training.train.x[:1], device=initial.device), Tensor)
+        return isinstance(output_of(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
 
     def _one_by_one(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
         """Evaluate a model on samples that are read when they are needed, or that the model needs with their targets.
@@ -203,7 +203,7 @@ class ClientEvaluator:
         parts = positions.split(min(_READ, training.evaluation_batch))
         batches = (batch for part in parts for batch in data.take_for_evaluation(part))
         training.gradient.adopt(parameters)
-        pieces = outputs_on(training.gradient.objective, ((x, y.cpu()) for x, y in batches), parameters.device)
+        pieces = outputs_on(training.gradient.objective, ((x, y.cpu()) for x, y in batches), training.device)
         values, problems = measure_pieces({name: self._measure}, pieces, data)
         if problems:
             raise TaskError(f"the evaluation on a client's test data failed: {problems[name]}")

@@ -19,7 +19,9 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum, find_marked, mark
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
+from quorate.federated.lazy_updates import materialized
 from quorate.tasks.data import epoch_order
+from quorate.training.device_gradient import DeviceGradient
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
 
@@ -314,18 +316,48 @@ Train = Callable[[Sequence[LocalWork]], Sequence[Trained | QuorateError]]
 """Carries out the local work of many clients; returns a result, or an error, for each."""
 
 
-def train(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], layout: Layout, work: LocalWork) -> Trained:
+def train(
+    gradient: Callable[[Tensor, Batch], tuple[float, Tensor]],
+    layout: Layout,
+    work: LocalWork,
+    device: torch.device | None = None,
+) -> Trained:
     """Carry out local work, step by step.
 
     Args:
         gradient: returns the loss of a batch, and its gradient (d,).
+        device: The GPU on which the steps are taken; the result is on the CPU. None: that of a `DeviceGradient`, or
+            else the device of the work's tensors.
 
     Raises:
         TaskError: if the task fails, or a loss is not finite.
     """
+    device = device or find_gpu(gradient)
+    if device is None:
+        if work.accumulates:
+            return _accumulate(gradient, work)
+        return _take_steps(gradient, layout, work, work.start.clone())
+    start = materialized(work.start)
     if work.accumulates:
-        return _accumulate(gradient, work)
-    parameters, step = work.start.clone(), _plain_step(gradient, layout, work)
+        trained = _accumulate(gradient, replace(work, start=start.to(device)))
+        assert trained.gradient is not None
+        return replace(trained, parameters=work.start, gradient=trained.gradient.cpu())
+    anchor = materialized(start if work.anchor is None else work.anchor).to(device) if work.proximal else None
+    shift = None if work.shift is None else materialized(work.shift).to(device)
+    trained = _take_steps(gradient, layout, replace(work, anchor=anchor, shift=shift), start.to(device, copy=True))
+    return replace(trained, parameters=trained.parameters.cpu())
+
+
+def find_gpu(gradient: object) -> torch.device | None:
+    """Return the GPU to which local work has to move for a gradient function; None if it stays where it is."""
+    return gradient.device if isinstance(gradient, DeviceGradient) else None
+
+
+def _take_steps(
+    gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], layout: Layout, work: LocalWork, parameters: Tensor
+) -> Trained:
+    """Take the steps of local work from parameters (d,), a copy of its start that they may overwrite."""
+    step = _plain_step(gradient, layout, work)
     if step is not None:
         losses = [step(parameters, batch) for batch in work.batches]
         return Trained(parameters, sum(losses) / len(losses) if losses else 0.0, len(losses))
@@ -357,8 +389,9 @@ def train(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], layout: Lay
 def _plain_step(gradient: object, layout: Layout, work: LocalWork) -> Callable[[Tensor, Batch], float] | None:
     """Return the step of work whose steps are all `w - lr (gradient + decay w)` on all parameters; else None."""
     changed = work.proximal or work.shift is not None or work.trainable is not None or layout.first_steps
-    if type(gradient) is not Gradient or changed or work.optimizer.plain is None:
+    if type(gradient) not in (Gradient, DeviceGradient) or changed or work.optimizer.plain is None:
         return None
+    assert isinstance(gradient, Gradient)
     lr, decay = work.optimizer.plain
     return partial(gradient.descend, lr=lr * work.factor, decay=decay)
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from quorate.core.errors import NOT_FINITE, QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated.lazy_updates import materialized
-from quorate.federated.local import LocalWork, Trained, train
+from quorate.federated.local import LocalWork, Trained, find_gpu, train
 from quorate.privacy import Privacy
 from quorate.privacy.differential.accounting import Release
 from quorate.privacy.differential.clipping import clip_factor, joint_norm
@@ -161,6 +161,7 @@ def train_privately(
             private,
             gradient.layout,
             replace(work, orders=private.marked(batches), batch="full", scheduler_steps=work.schedule),
+            find_gpu(gradient),
         )
     except QuorateError as error:
         return error

@@ -24,6 +24,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
+from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
 from quorate.core.files import require_replaceable, typed, write_atomically
@@ -149,6 +150,16 @@ def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int 
     return Final(training.gradient.objective.model.eval(), training.task, run, None)
 
 
+def move_to(final: Final, device: str) -> None:
+    """Move a trained model to a device; inputs follow it batch by batch, and outputs return to the CPU.
+
+    Raises:
+        RecipeError: if the device lacks the model's dtype, or the memory for it.
+    """
+    if device != "cpu":
+        move_model(final.module, device)
+
+
 def flat_parameters(path: Path, training: Training) -> Tensor:
     """Read the parameters (d,) of a finished run.
 
@@ -225,9 +236,9 @@ def outputs(final: Final, x: Tensor) -> Tensor:
     Raises:
         DataError: if the inputs are not like the task's.
     """
-    x = checked_inputs(final, x)
+    x, device = checked_inputs(final, x), find_device(final.module)
     try:
-        return torch.cat([logits(final.module(part)) for part in x.split(MOST_SAMPLES)])
+        return torch.cat([logits(final.module(part.to(device))).cpu() for part in x.split(MOST_SAMPLES)])
     except Exception as error:
         raise DataError(f"the model can't take these inputs: {short(error)}") from error
 
@@ -453,8 +464,8 @@ def _arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
 
 def outputs_on_test_data(final: Final) -> Iterator[tuple[Any, Tensor]]:
     """Yield what the model returns for the task's test data, and their targets; see `outputs_on`."""
-    objective = Objective(final.module, final.task.loss, 0.0)
-    yield from outputs_on(objective, final.task.test.batches(samples_at_once(objective, final.task.test)))
+    objective, test, device = Objective(final.module, final.task.loss, 0.0), final.task.test, find_device(final.module)
+    yield from outputs_on(objective, test.batches(samples_at_once(objective, test, device)), device)
 
 
 def test_data(final: Final) -> tuple[Tensor, Tensor]:

@@ -22,6 +22,7 @@ from quorate.core.log import print_event
 from quorate.core.memory import return_large_tensors
 from quorate.core.settings import ProcessSettings
 from quorate.core.stop_signals import handle_signals
+from quorate.core.torchrun import count_local_ranks
 from quorate.engines import PeerError
 from quorate.engines.processes.gpus import destroy_process_group, own_device
 from quorate.engines.processes.interruption import interruptible
@@ -85,7 +86,7 @@ def work(
         with _announced(node_store, rank):
             training = recipe.training(size, data, device, divided=True)
         if isinstance(training, Training) and recipe.tables["program"].get("load_balancing"):
-            _limit_memory(training, rank, int(os.environ.get("LOCAL_WORLD_SIZE", size)))
+            _limit_memory(training, rank, count_local_ranks(size))
         if rank == 0:
             run_folder.tell_changed_data(where, training, print_event)
         _run(OpenRun(where, recipe, size, lambda: training, progress), node_store, device)

@@ -32,7 +32,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.jsonl import Metrics, read_lines, write_lines
 from quorate.core.layout import Layout, PartOfModel
 from quorate.core.settings import RecordSettings
-from quorate.core.trees import Tree
+from quorate.core.trees import Tree, leaves, map_tree
 from quorate.engines import NullRecorder
 from quorate.engines.trace import Trace
 from quorate.exchange import outlier_scores
@@ -409,6 +409,9 @@ def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: obje
         if differs is not None:
             problem, hint = differs
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)
+    gpu = next((each.device for tree in (shared, own) for _, each in leaves(tree) if each.is_cuda), None)
+    if gpu is not None:
+        common, mine = (map_tree(lambda each: each.to(gpu), tree) for tree in (common, mine))
     return saved.step, common, mine
 
 

@@ -17,13 +17,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
+from quorate.core.files import typed as quoted
 from quorate.core.memory import keep_freed_memory
 from quorate.core.registry import typed
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
 from quorate.runs import engines, run_folder, workloads
+from quorate.runs.devices import suggest_gpu, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.progress import progress_bar, write_line
@@ -35,11 +38,15 @@ from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     from quorate.core.cluster import Cluster
     from quorate.runs.engines.elastic import Options
     from quorate.runs.recipe.given import Described
+
+Tables = Mapping[str, Mapping[str, Any]]
+_HARDWARE = ("simulator", "processes")  # the tables with devices and threads
 
 
 @track_imports()
@@ -54,6 +61,9 @@ def begin(
     more: Mapping[str, Any] | None = None,
     show: bool = False,
     watch: Callable[[OpenRun], AbstractContextManager[None]] = lambda run: nullcontext(),
+    *,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, Any]:
     """Run a recipe.
 
@@ -67,6 +77,8 @@ def begin(
         more: further entries of `run.json`, e.g. the settings of a proof; see `quorate.runs.observers`.
         show: whether processes that this one starts draw the progress.
         watch: returns a context in which the prepared run is carried out.
+        device: where the model computes, as `--device`; None for the recipe's.
+        threads: the number of PyTorch's threads in each process; None for the recipe's.
 
     Returns:
         The run's result: accuracy, loss, steps, clock_seconds, wall_seconds, bytes, parameters_sha256, run.
@@ -77,10 +89,19 @@ def begin(
     asked = engine if isinstance(engine, str) else engine.name
     fitting = workloads.of(recipe, size).engine(recipe, asked)
     chosen = engines.of(fitting) if isinstance(engine, str) or fitting != asked else engine
+    check_options(device, threads)
+    if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
+        device = device or "cpu"
+    recipe, hardware = chosen.configure(recipe, device, threads, log)
 
     def create() -> tuple[Path, Prepared]:
         prepared = chosen.prepare(recipe, size, data, log)
-        facts = {**(run_folder.INTERRUPTED if chosen.holds_folder else {}), **prepared.facts, **(more or {})}
+        facts = {
+            **(run_folder.INTERRUPTED if chosen.holds_folder else {}),
+            **hardware,
+            **prepared.facts,
+            **(more or {}),
+        }
         return run_folder.create(out, prepared.recipe, chosen.name, size, data, facts), prepared
 
     result = chosen.elsewhere(recipe, out, data, progress, log)
@@ -95,11 +116,14 @@ def begin(
         return _carry_out(chosen, run)
 
 
-def _carry_out(engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def _carry_out(
+    engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None = None, tables: Tables | None = None
+) -> dict[str, Any]:
     """Carry out a run whose folder exists.
 
     Args:
         changes: of `run.json`, once the folder is held.
+        tables: changed settings of `recipe.toml`, likewise.
     """
     keep_freed_memory()
     if not engine.holds_folder:
@@ -107,6 +131,7 @@ def _carry_out(engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None =
         with track_run(run.where):
             return engine.carry_out(run)
     with handle_signals(), run_folder.held(run.where, changes):
+        run_folder.update_recipe(run.where, tables or {})
         try:
             return engine.carry_out(run)
         except (KeyboardInterrupt, RunError) as error:
@@ -161,6 +186,9 @@ def resume(
     size: int | None = None,
     log: Log = lambda text: None,
     hosts: str | None = None,
+    *,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, Any]:
     """Resume a run from its last checkpoint; a finished run returns its result again.
 
@@ -169,12 +197,20 @@ def resume(
         size: the number of workers from now on; None for as many as before. The data are divided anew.
         log: is called with a line of text for each event, such as a worker that leaves.
         hosts: the machines, separated by commas, on which a run of `--hosts` continues; see `hosts_to_resume`.
+        device: where the model computes from now on; None for the same device as before.
+        threads: the number of PyTorch's threads from now on; None for as many as before.
 
     Raises:
         RunError: if the folder holds no run, or another process still writes to it.
     """
     from quorate.runs.hosts_note import read_note
 
+    check_options(device, threads)
+    if (device or threads) and (engines.launched() is not None or hosts_to_resume(where, hosts)):
+        raise RecipeError(
+            "a run on several machines continues with the device and the threads with which it began",
+            "leave out --device and --threads",
+        )
     if (where / "run.json").exists() and not run_folder.is_over(where):
         warn_if_untracked(where)
     if engines.launched() is not None:
@@ -197,9 +233,12 @@ def resume(
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
         warnings.warn(f"{why}: it continues, but may not end with that version's bits", QuorateWarning, stacklevel=2)
+    hardware, tables = _configure_again(chosen, where, device, threads, log)
     if size is not None and size != facts["workers"]:
         chosen.resize(where, size, log)
     workers, recipe = int(run_folder.read(where)["workers"]), run_folder.recipe_of(where)
+    for table, values in tables.items():
+        recipe = with_settings(recipe, table, **values)
 
     def load_again() -> PreparedTask:
         training = chosen.load(recipe, workers, folder)
@@ -207,7 +246,47 @@ def resume(
         return training
 
     run = OpenRun(where, recipe, workers, load_again, progress, log, show)
-    return _carry_out(chosen, run, {"data": str(folder) if folder else None})
+    return _carry_out(chosen, run, {"data": str(folder) if folder else None, **hardware}, tables)
+
+
+def _configure_again(
+    engine: Engine, where: Path, device: str | None, threads: int | None, log: Log
+) -> tuple[dict[str, Any], Tables]:
+    """Return the changes of `run.json` and `recipe.toml` for the device and the threads of a resumed run.
+
+    Raises:
+        RecipeError: if this machine lacks the device.
+    """
+    facts, recipe = run_folder.read(where), run_folder.recipe_of(where)
+    is_federation = engine.name == "federation"
+    if is_federation and not facts.get("here"):
+        if device or threads:
+            raise RecipeError(
+                "the server of a federation computes on the CPU, and each site chooses for itself",
+                "give --device and --threads to `quorate federation join` or `attend`",
+            )
+        return {}, {}
+    before = {"device": facts.get("device"), "threads": facts.get("threads")}
+    if device is None and (engine.simulated or is_federation):  # whose device the recipe does not hold
+        device = before["device"] = before["device"] or "cpu"
+        try:
+            resolve_device(device)
+        except RecipeError:
+            raise RecipeError(
+                f"`{where}` has computed on {device}, which PyTorch does not find on this machine",
+                f"quorate resume {quoted(where)} --device cpu",
+            ) from None
+        if device == "cpu" and recipe.processes.device == "cuda":
+            log('the run continues on the CPU, as before, although its recipe has `device = "cuda"`')
+    changed, hardware = engine.configure(recipe, device, threads or (before["threads"] if is_federation else None), log)
+    for name, value in hardware.items():
+        if before[name] not in (None, value):
+            log(
+                f"`{name}` changes from {before[name]} to {value}: the last bits may differ from an uninterrupted run's"
+            )
+    old, new = ({name: getattr(each, name).model_dump() for name in _HARDWARE} for each in (recipe, changed))
+    tables = {name: {key: each for key, each in new[name].items() if each != old[name][key]} for name in _HARDWARE}
+    return hardware, {name: values for name, values in tables.items() if values}
 
 
 def hosts_to_resume(where: Path, hosts: str | None) -> str | None:
@@ -263,6 +342,8 @@ def start(
     cluster: Path | str | Mapping[str, Any] | Cluster | None = None,
     on_evaluation: Callable[[int, dict[str, float]], object] | None = None,
     track: Track = None,
+    device: str | torch.device | None = None,
+    threads: int | None = None,
     **tables: Any,
 ) -> Run:
     """Train a model, a task or a recipe, as `quorate run` does: simulated, or on real processes of this machine.
@@ -285,6 +366,10 @@ def start(
             steps done and their line of `metrics.jsonl`: `train_loss`, `test_loss`, the metrics, `bytes` and the
             times. An exception from it stops the run.
         track: Where metrics are sent: "mlflow", "wandb", a `quorate.Tracker`, or a list of them.
+        device: Where the model computes: "cpu", "cuda", "cuda:N", "mps", or "auto" for a CUDA device if there is one;
+            None for the recipe's, or the CPU.
+        threads: The number of PyTorch's threads in each process, on which the last bits may depend; None for the
+            recipe's, or 1.
         tables: Tables of the recipe, in place of its own: `optimizer={"name": "sgd", "lr": 0.1}`, `program="gossip"`;
             parts as objects: `algorithm=FedProx(mu=0.1)`, `optimizer=lambda params: SGD(params, lr=0.1)`; and the short
             forms `period=8`, `steps`, `epochs`, `rounds`, `batch` and `lr`.
@@ -321,8 +406,12 @@ def start(
             recipe = load_task_once(recipe, files)
         pack_objects(recipe)  # refuses before there is a folder
     engine, watch = "simulator" if workers is None else "processes", partial(_watch, on_evaluation, workers is None)
+    named = None if device is None else str(device)
+    for hint in suggest_gpu(recipe, named, 'device="{}"'):
+        show_once(hint)
+    run = partial(begin, log=log, watch=watch, device=named, threads=threads)
     with use_trackers(track):
-        return Run(Path(begin(recipe, engine, recipe.workers, _path(out), files, log=log, watch=watch)["run"]))
+        return Run(Path(run(recipe, engine, recipe.workers, _path(out), files)["run"]))
 
 
 def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:

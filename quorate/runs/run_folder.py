@@ -40,6 +40,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import tomli_w
 import torch
 from safetensors.torch import save
 from torch import Tensor
@@ -86,6 +87,8 @@ def create(
         data: the folder of data sets; null if none was given.
         engine: "simulator", "processes", "elastic", "federation" or "flower".
         workers: their number.
+        device: where the model has computed last: "cpu", "cuda:N" or "mps"; of real workers "cpu", "cuda" or "auto".
+        threads: the number of PyTorch's threads in each process.
         rank: of the worker or client, if the folder is its own, and not rank 0's.
         seed: of all random numbers.
         program, task: their names in the recipe.
@@ -330,6 +333,14 @@ def recipe_of(folder: Path) -> Recipe:
     recipe = as_begun(resolve(whole, recipe.name, recipe.folder), folder, facts)
     # These versions also evaluated between two barriers, and the messages for that change a result.
     return replace(recipe, record=recipe.record.model_copy(update={"evaluate": record.evaluate}))
+
+
+def update_recipe(folder: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
+    """Change some settings of the recipe that a run's folder holds."""
+    if tables:
+        whole = parsed_toml((folder / "recipe.toml").read_text(encoding="utf-8"))
+        whole |= {name: {**whole.get(name, {}), **values} for name, values in tables.items()}
+        write_atomically(folder / "recipe.toml", tomli_w.dumps(whole).encode())
 
 
 def recorded_result(folder: Path) -> dict[str, Any]:

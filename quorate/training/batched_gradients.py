@@ -66,7 +66,7 @@ def stacked_gradients(gradient: Gradient, parameters: Tensor, indices: Tensor) -
         Losses of shape (n,), which may not be finite, and gradients of shape (n, d).
     """
     objective, layout, n = gradient.objective, gradient.layout, len(indices)
-    x, y = gradient.data.x[indices], gradient.data.y[indices]
+    x, y = gradient.data.move_batch(gradient.data.x[indices], gradient.data.y[indices])
     objective.resume_training()
 
     def loss(parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:

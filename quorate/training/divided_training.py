@@ -48,7 +48,6 @@ class DividedTraining(Training):
     """The units of a pretrained language model, which it finds itself while it has its weights."""
 
     def _model(self, device: torch.device | str) -> nn.Module:
-        self.device = torch.device(device)
         _require_divisible(self)
         with suppress(Exception), torch.device(META):  # a model that reads its weights from a file can't be made there
             model = self.task.model()
@@ -58,6 +57,11 @@ class DividedTraining(Training):
         if hasattr(model, "find_units"):
             self.pretrained_units = cast(Any, model).find_units()
         return _without_memory(model)
+
+    def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
+        """Build all further parts of the model on a device; the whole model has no memory that could move."""
+        self._use_device(torch.device(device))
+        self.gradient.data = self.train
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that a forward pass in training mode writes to.

@@ -69,6 +69,8 @@ class SparseTraining:
     """An example of its tasks."""
     measured_jointly: ClassVar[bool] = False
     ranks_overlap: ClassVar[bool] = False
+    device = torch.device("cpu")
+    """Where gradients are computed."""
 
     def __init__(self, task: SparseTask, partition: Partition, size: int, rand: Rand) -> None:
         self._shares = DataShards(task.train, partition, size, rand)
@@ -77,6 +79,10 @@ class SparseTraining:
         self.layout = TableLayout(task.rows, task.width)
         self.test_ids, self._test_x = torch.unique(task.test.x, return_inverse=True)
         """The ids of the rows that an evaluation needs, (t,), ascending."""
+
+    def move_to(self, device: torch.device | str, *, model_only: bool = True) -> None:
+        """Compute gradients on a device, to which only the rows of a batch move; the table stays on the CPU."""
+        self.device = torch.device(device)
 
     def untrained(self, parameters: Rows) -> dict[str, Tensor]:
         """Return {}: a table holds nothing else; see `Training.untrained`."""
@@ -107,9 +113,9 @@ class SparseTraining:
         Raises:
             TaskError: if the loss is not finite, or the model or loss raises an exception.
         """
-        rows = rows.detach().requires_grad_()
+        rows = rows.detach().to(self.device).requires_grad_()
         try:
-            loss = self.task.loss(self.task.model(rows, batch.x), batch.y)
+            loss = self.task.loss(self.task.model(rows, batch.x.to(self.device)), batch.y.to(self.device))
             if self.task.l2:
                 loss = loss + self.task.l2 / 2 * rows.square().sum()
             (gradient,) = torch.autograd.grad(loss, rows)
@@ -119,7 +125,7 @@ class SparseTraining:
             raise TaskError(f"the model or its loss failed: {describe_exception(error)}") from error
         value = loss.item()
         require_finite(value)
-        return value, gradient
+        return value, gradient.cpu()
 
     @torch.no_grad()
     def evaluate(self, parameters: Rows | Tensor) -> dict[str, float]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
+import torch
 from torch import Tensor
 
 from quorate.core.prng import Rand
@@ -29,6 +30,9 @@ class PreparedTask(Protocol):
     @property
     def ranks_overlap(self) -> bool:
         """Whether some workers begin a step before others have ended the last one, so that each counts its bytes."""
+
+    def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
+        """Compute on a GPU from now on; with `model_only`, the parameters that programs hold stay on the CPU."""
 
     def try_gradient(self, rank: int, step: int, batch: int | Literal["full"]) -> int:
         """Compute a rank's gradient of a step at the initial parameters, and return its number of samples."""

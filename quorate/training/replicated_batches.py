@@ -118,7 +118,7 @@ class ReplicatedBatches:
         """Return loss and gradient (d,) of a batch whose samples are replaced by as many others; see `gradient`."""
         gradient, batch = self._gradient, batches[number]
         batch = batch._replace(normalizers=gradient.normalize(parameters, batches))
-        data, gradient.data = gradient.data, samples
+        data, gradient.data = gradient.data, samples.with_device(gradient.data.device)
         try:
             result = gradient(parameters, batch._replace(indices=torch.arange(batch.size)))
         finally:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from quorate.core.device_time import finish
+from quorate.core.devices import move_model
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import seeded
 from quorate.core.layout import Layout
@@ -22,6 +23,7 @@ from quorate.tasks.partitions import Partition, without_seed
 from quorate.tasks.partitions.iid import iid
 from quorate.training.accuracy_probe import resolve_accuracy
 from quorate.training.data_shards import DataShards
+from quorate.training.device_gradient import DeviceGradient, move_loss
 from quorate.training.evaluation import MOST_SAMPLES, output_of, outputs_on, samples_at_once
 from quorate.training.gradient import (
     Batch,
@@ -55,7 +57,7 @@ class Training:
         partition: how the training data is divided.
         size: number of workers.
         rand: the run's random stream.
-        device: of parameters and data.
+        device: of the model and the parameters; the data move there batch by batch.
 
     Raises:
         RecipeError: if the partition does not support so many workers, or the model has no trainable parameters.
@@ -90,8 +92,10 @@ class Training:
         """Bytes that machines have for the training, by rank; see `divided_batch`. Without an entry: enough."""
         self.weights = None if task.training.objective == "workers" else self._shares.weights
         """How much each worker counts, by default its share of the samples; they sum to 1. None if all are equal."""
-        self.train = task.train.to(device)
-        objective = Objective(self._model(device), task.loss, task.l2, task.distance_correlation)
+        self.device = torch.device(device)
+        """Where the model computes; after `move_to`, the flat parameters may still be on the CPU."""
+        self.train = task.train.with_device(device)
+        objective = Objective(self._model(device), move_loss(task.loss, device), task.l2, task.distance_correlation)
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
         self.base_model = self._identify_base_model(objective, later)
         """What identifies the weights that are not trained, which all workers must have alike."""
@@ -121,6 +125,34 @@ class Training:
 
             load_weights(model, self.task.weights)
         return model.to(device)
+
+    def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
+        """Move a training from the CPU to a GPU, before a program uses it; no second model is built.
+
+        Args:
+            model_only: Whether `initial()`, and so all parameters and gradients of programs, stay on the CPU.
+
+        Raises:
+            RecipeError: if the device lacks the model's dtype, or the memory for it.
+        """
+        before, device = self._of_task, torch.device(device)
+        objective = before.objective
+        objective.loss = move_loss(objective.loss, device)
+        before.adopt(self._initial[:])  # a new view, since the module may hold other parameters by now
+        move_model(objective.model, device)
+        self._use_device(device)
+        self._initial = self._initial if model_only else self._initial.to(device)
+        kind = DeviceGradient if model_only else Gradient
+        self.gradient = self._of_task = kind(objective, self.layout, self.train, before.settings, before.buffer_factors)
+        self.gradient.adopt(self._initial)
+
+    def _use_device(self, device: torch.device) -> None:
+        """Have batches moved to a device, and forget what was computed on the last one."""
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+        self.device, self.train, self._counted = device, self.train.with_device(device), None
+        for name in ("replicated_batches", "loss_weights"):
+            vars(self).pop(name, None)
 
     def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> BaseIdentity | None:
         """Return the identity of the pretrained and frozen weights; None if there are none."""
@@ -204,12 +236,12 @@ class Training:
 
     def replace_shard(self, rank: int, data: Data) -> None:
         """Replace a worker's samples by as many others, before any training."""
-        first, device = len(self.train), self.train.y.device
-        x, y = torch.cat([self.train.x, data.x.to(device)]), torch.cat([self.train.y, data.y.to(device)])
+        first = len(self.train)
+        x, y = torch.cat([self.train.x, data.x.cpu()]), torch.cat([self.train.y, data.y.cpu()])
         weights = self.train.sampling_weights
         weights = None if weights is None else torch.cat([weights, weights[self.shards[rank]]])
-        self.train = self.gradient.data = Data(x, y, None, weights)
-        self.task = replace(self.task, train=Data(x.cpu(), y.cpu(), None, weights))
+        self.train = self.gradient.data = Data(x, y, None, weights).with_device(self.device)
+        self.task = replace(self.task, train=Data(x, y, None, weights))
         self.shards[rank] = torch.arange(first, first + len(data))
 
     def batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
@@ -292,7 +324,7 @@ class Training:
         objective, rand = self.gradient.objective, self.rand.fold("memory")
         self.gradient.adopt(self._initial)
         objective.resume_training()
-        with seeded(rand.seed, self._initial.device):
+        with seeded(rand.seed, self.device):
             return bytes_of_sample(objective.model, self.train, self.smallest_batch, rand)
 
     def divided_weights(self, sizes: Sequence[int]) -> Sequence[float] | None:
@@ -318,7 +350,7 @@ class Training:
         """Compute a worker's gradient of a step at the initial parameters, and return its number of samples."""
         samples = self.batch(rank, step, batch)
         self.gradient(self._initial, samples)
-        finish(self._initial.device)
+        finish(self.device)
         return samples.size
 
     def original_batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
@@ -357,7 +389,7 @@ class Training:
         if self.own_code is not None and not self.task.has_loss:
             return self.own_code.evaluate(parameters, self.task.test), {}
         self.gradient.adopt(parameters)
-        pieces = outputs_on(self.gradient.objective, self.task.test.batches(self.evaluation_batch), parameters.device)
+        pieces = outputs_on(self.gradient.objective, self.task.test.batches(self.evaluation_batch), self.device)
         return measure_pieces({LOSS: self.task.loss, **self.task.metrics}, pieces, self.task.test)
 
     def validate(self, parameters: Tensor, name: str) -> float:
@@ -375,9 +407,9 @@ class Training:
             return self.own_code.evaluate(parameters, data)[name]
         self.gradient.adopt(parameters)
         try:
-            batches = data.batches(samples_at_once(objective, data, parameters.device))
+            batches = data.batches(samples_at_once(objective, data, self.device))
             measure = {name: self.task.loss if name == LOSS else self.task.metrics[name]}
-            values, problems = measure_pieces(measure, outputs_on(objective, batches, parameters.device), data)
+            values, problems = measure_pieces(measure, outputs_on(objective, batches, self.device), data)
         except Exception as error:  # of the model or the data set
             why = error.problem if isinstance(error, QuorateError) else describe_exception(error)
             values, problems = {}, {name: why.replace("test data", "validation data")}
@@ -388,7 +420,7 @@ class Training:
     @cached_property
     def evaluation_batch(self) -> int:
         """The number of samples that are evaluated at once."""
-        return samples_at_once(self.gradient.objective, self.task.test, self._initial.device)
+        return samples_at_once(self.gradient.objective, self.task.test, self.device)
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> tuple[dict[str, float], dict[str, str]]:
         """Evaluate the model's outputs for test data with targets y; see `measure`."""
@@ -405,4 +437,4 @@ class Training:
         """
         parts = x.split(MOST_SAMPLES) if isinstance(x, Tensor) else [x]
         self.gradient.adopt(parameters)
-        return torch.cat([logits(output_of(self.gradient.objective, part, device=parameters.device)) for part in parts])
+        return torch.cat([logits(output_of(self.gradient.objective, part, device=self.device)) for part in parts])

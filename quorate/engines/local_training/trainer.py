@@ -24,7 +24,7 @@ from quorate.engines.local_training.losses import BatchedLoss
 from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.steps import UpdateRule, group_key, why_not_plain
 from quorate.federated.lazy_updates import LazyUpdate, materialized
-from quorate.federated.local import LocalWork, Trained
+from quorate.federated.local import LocalWork, Trained, find_gpu
 from quorate.training.gradient import Gradient
 
 if TYPE_CHECKING:
@@ -164,6 +164,8 @@ class CohortTrainer:
 
     def _pays(self) -> bool:
         """Return whether further processes pay; "auto" assumes that they do not where each would read files itself."""
+        if find_gpu(self.gradient) is not None:  # each would need the model on the GPU
+            return False
         if self.processes != "auto":
             return self.processes > 1
         is_small = self.gradient.data.in_memory and self.gradient.layout.numel <= _LARGEST

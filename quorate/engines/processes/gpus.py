@@ -21,8 +21,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store, _abort_process_group
 
+from quorate.core.devices import count_gpus
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
+from quorate.core.torchrun import find_local_rank
 from quorate.engines.processes import one_machine
 
 BACKENDS = "cpu:gloo,cuda:nccl"
@@ -38,7 +40,7 @@ def choose_gpu(rank: int) -> torch.device:
     """
     if not torch.cuda.is_available():
         raise RunError("GPUs are requested, but torch finds none on this machine", 'device = "cpu" in [processes]')
-    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", rank)) % torch.cuda.device_count())
+    device = torch.device("cuda", find_local_rank(rank) % torch.cuda.device_count())
     torch.cuda.set_device(device)
     return device
 
@@ -52,8 +54,9 @@ def own_device(asked: str, rank: int) -> torch.device:
     Raises:
         RunError: if there is no GPU, but one was asked for.
     """
-    lacks_gpu = not torch.cuda.is_available() or int(os.environ.get("LOCAL_RANK", rank)) >= torch.cuda.device_count()
-    return torch.device("cpu") if asked == "cpu" or (asked == "auto" and lacks_gpu) else choose_gpu(rank)
+    if asked == "cpu" or (asked == "auto" and find_local_rank(rank) >= count_gpus()):
+        return torch.device("cpu")
+    return choose_gpu(rank)
 
 
 def claim_gpu(device: torch.device, rank: int, store: Store) -> None:

@@ -110,7 +110,7 @@ class Evidence:
         training.gradient.adopt(parameters[:])  # a new view, since the module may hold other parameters by now
         if self.measure == "auc":
             return training.outputs(parameters, x), y
-        return output_of(training.gradient.objective, x, y, parameters.device), y
+        return output_of(training.gradient.objective, x, y, training.device), y
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> float:
         """Return `measure` of a model's outputs; NaN if it has no value for them."""

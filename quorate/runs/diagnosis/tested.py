@@ -62,7 +62,7 @@ class Tested:
     def outputs(self, parameters: Tensor) -> Any:
         """Return the model's outputs for parameters (d,)."""
         self.training.gradient.adopt(parameters[:])  # others may have used its module since
-        return output_of(self.training.gradient.objective, self.x, self.y, parameters.device)
+        return output_of(self.training.gradient.objective, self.x, self.y, self.training.device)
 
     def measures(self, parameters: Tensor) -> dict[str, float]:
         """Return the measures of parameters (d,)."""
@@ -113,7 +113,7 @@ class Tested:
 
     def _list_labels(self, metric: Accuracy, data: Data) -> Iterator[Tensor]:
         """Yield the classes that count, as (k, 1); those of a multi-label task as (n, labels)."""
-        objective, device = self.training.gradient.objective, self.training.initial().device
+        objective, device = self.training.gradient.objective, self.training.device
         like = None if metric.loss is None else output_of(objective, self.x, self.y, device)
         for x, y in data.batches(self.training.evaluation_batch):
             if metric.loss is None:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, NamedTuple
 from quorate.core import registry
 from quorate.core.errors import RecipeError, RunError, suggestion
 from quorate.runs import run_folder, workloads
+from quorate.runs.devices import with_settings
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.open_run import Log, OpenRun
@@ -91,6 +92,26 @@ class Engine:
         if chosen := [name for name, value in given.items() if value is not None]:
             raise RecipeError(f"--{chosen[0]} is for elastic runs", "--workers 4 --elastic")
         return self
+
+    def configure(
+        self, recipe: Recipe, device: str | None, threads: int | None, log: Log
+    ) -> tuple[Recipe, dict[str, Any]]:
+        """Apply the options `--device` and `--threads`; None keeps the recipe's value.
+
+        Returns:
+            The recipe with these settings, and the entries `device` and `threads` of `run.json`.
+
+        Raises:
+            RecipeError: if the recipe can't be run on that device.
+        """
+        if device not in (None, "cpu", "cuda", "auto"):
+            raise RecipeError(
+                f"each real worker takes a GPU of its own, so --device takes cpu, cuda or auto; got `{device}`",
+                "--device cuda; the variable CUDA_VISIBLE_DEVICES selects among the GPUs",
+            )
+        recipe = with_settings(recipe, "processes", device=device, threads=threads)
+        workloads.of(recipe, recipe.workers).require_device(recipe)
+        return recipe, {"device": recipe.processes.device, "threads": recipe.processes.threads}
 
     def inform(self, where: Path) -> None:
         """Inform whoever still waits for a finished run."""

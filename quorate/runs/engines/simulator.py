@@ -19,6 +19,7 @@ from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ending_of
 from quorate.runs import run_folder
+from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
 from quorate.runs.open_run import Log, OpenRun, exchange_of, program_of
 from quorate.runs.recipe.recipe import Recipe
@@ -33,6 +34,13 @@ class Simulator(Engine):
 
     simulated: ClassVar[bool] = True
     one_process: ClassVar[bool] = True
+
+    def configure(
+        self, recipe: Recipe, device: str | None, threads: int | None, log: Log
+    ) -> tuple[Recipe, dict[str, Any]]:
+        """Choose the one device that all simulated workers share."""
+        recipe = with_settings(recipe, "simulator", threads=threads)
+        return recipe, {"device": choose_shared_device(recipe, device, log), "threads": recipe.simulator.threads}
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task; if the program restarts when members change, each has access to all data."""
@@ -60,6 +68,7 @@ class Simulator(Engine):
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         recipe, size = run.recipe, run.size
         run.stop = stop_checkpoint(recipe, size, run.log)
+        move_training(recipe, run.training, run_folder.read(run.where).get("device", "cpu"), run.log)
         if recipe.plan(size).federated:
             from quorate.runs.federation import simulation
 
@@ -150,7 +159,7 @@ def with_mixed_data(recipe: Recipe, size: int, training: PreparedTask) -> Mappin
     """Return the measures of the same run with data that are equally mixed among the workers; {} if it diverges."""
     if not isinstance(training, Training):
         return {}
-    mixed = recipe.poisoned(Training(training.task, iid, training.size, training.rand), size)
+    mixed = recipe.poisoned(Training(training.task, iid, training.size, training.rand, training.device), size)
     try:
         return mixed.evaluate(play(recipe, size, mixed)[0])
     except QuorateError as error:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import locks
+from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
@@ -28,6 +29,7 @@ from quorate.federated.round_settings import least_samples
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
+from quorate.runs.devices import move_training, require_mps_support
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_of,
@@ -91,6 +93,9 @@ def join(
     home: Path | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
+    *,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, float | None]:
     """Run a client until the federation's run is finished; see `run_client`.
 
@@ -101,8 +106,9 @@ def join(
     """
     identity = ClientIdentity.load(bundle)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
+    run = partial(run_client, device=device, threads=threads)
     with _alone(folder), readable():
-        return run_until_signal(run_client(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
+        return run_until_signal(run(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
 
 
 @contextmanager
@@ -135,6 +141,8 @@ async def run_client(
     saves_model: bool = True,
     sends: Sends = lambda reply: None,
     gate: ExitGate = OPEN_GATE,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, float | None]:
     """Run a client until the federation's run is finished.
 
@@ -148,6 +156,8 @@ async def run_client(
         saves_model: keep the trained model in `home`, too.
         sends: is called with each reply before it is sent; see `COUNTS`.
         gate: decides what leaves the client.
+        device: where this client's model computes, as `--device`; None: on the CPU.
+        threads: the number of PyTorch's threads; None: 1, with which a client has the bits of a simulation.
 
     Returns:
         The measures of the final model.
@@ -156,7 +166,11 @@ async def run_client(
         QuorateError: if the recipe or the data has an error, or the server rejects this client.
     """
     require_federated(recipe)
-    torch.set_num_threads(1)
+    check_options(device, threads)
+    if device == "mps":
+        require_mps_support(recipe)
+    device, threads = resolve_device(device), threads or 1
+    torch.set_num_threads(threads)
     if not is_settled(recipe):
 
         def sends_counts(reply: ReplyHeader) -> None:
@@ -164,6 +178,7 @@ async def run_client(
 
         run_short = partial(run_client, sends=sends_counts, gate=gate)
         recipe = await agreed(run_short, recipe, identity, home, data, log, give_up, gate)
+        torch.set_num_threads(threads)  # the counting has used one
     if part is None:
         training, number = training_of(recipe, data), 0
         training.task.train.require_all()
@@ -173,6 +188,7 @@ async def run_client(
             raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
         training = partitioned_training(recipe, data, count)
     check_client(recipe, training, number, log)
+    move_training(recipe, training, device, log)
     return await run_with_task(
         identity,
         recipe,
@@ -186,6 +202,7 @@ async def run_client(
         compares=part is None,
         sends=sends,
         gate=gate,
+        threads=threads,
     )
 
 
@@ -221,6 +238,7 @@ async def run_with_task(
     compares: bool = False,
     sends: Sends = lambda reply: None,
     gate: ExitGate = OPEN_GATE,
+    threads: int = 1,
 ) -> dict[str, float | None]:
     """Run a client whose task is loaded, which several clients of a process may share; see `run_client`.
 
@@ -233,6 +251,7 @@ async def run_with_task(
         compares: the data are not the server's, so that the client compares them before it takes part.
         sends: is called with each reply before it is sent.
         gate: decides what leaves the client.
+        threads: the number of PyTorch's threads with which requests are processed.
     """
     require_common_scale(training.task, recipe)
     shard = training.shards[part]
@@ -251,6 +270,7 @@ async def run_with_task(
 
     @with_last_round(clients.algorithm, log)
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
+        torch.set_num_threads(threads)  # of the thread that processes requests
         with computing():
             done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
             if request.kind == VERDICTS:

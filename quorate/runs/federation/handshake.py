@@ -18,14 +18,19 @@ from quorate.training.training import Training
 
 
 def require_federated(recipe: Recipe) -> None:
-    """Refuse a recipe that is not of a federation.
+    """Refuse a recipe that is not of a federation, or that would choose the device for its sites.
 
     Raises:
-        RunError: with the name of its program.
+        RunError: with the name of its program, or the device.
     """
     if not recipe.plan(recipe.workers).federated:
         name = recipe.tables["program"]["name"]
         raise RunError(f"`{name}` is not a federated program", 'name = "federated" in [program]')
+    if recipe.processes.device != "cpu":
+        raise RunError(
+            f'the recipe has `device = "{recipe.processes.device}"`, but each site of a federation chooses its own',
+            "leave it out of [processes], and give --device to `quorate federation join` or `attend`",
+        )
 
 
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:

@@ -9,12 +9,14 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
+from quorate.core.log import log_to_stderr
 from quorate.core.settings import AuditorSettings
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.connection import ClientRejected
@@ -26,6 +28,7 @@ from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.privacy.secure_aggregation._vaults import identity as load_client_key
 from quorate.runs import run_folder
+from quorate.runs.devices import UnusedDevice
 from quorate.runs.federation import roles
 from quorate.runs.federation.auditor import AuditedClient, run_auditor
 from quorate.runs.federation.auditor_keys import has_auditors, load_auditor_key
@@ -189,5 +192,12 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
         asyncio.run(run_auditor(client, recipe, where / _AUDITOR, audited, log=lambda text: None))
         return
     home, part = where / "clients" / str(number), (number, recipe.workers)
+    run = partial(run_client, device=facts.get("device"), threads=facts.get("threads"), saves_model=False)
     with suppress(ClientRejected):  # an excluded client must not stop the others
-        asyncio.run(run_client(client, recipe, home, data=data, part=part, log=lambda text: None, saves_model=False))
+        asyncio.run(run(client, recipe, home, data=data, part=part, log=_log_problem))
+
+
+def _log_problem(text: str) -> None:
+    """Print a client's note that its device is not used; the server reports all other events."""
+    if isinstance(text, UnusedDevice):
+        log_to_stderr(text)

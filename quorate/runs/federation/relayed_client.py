@@ -11,7 +11,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
+from quorate.core.log import Problem
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.protocol import Finished
@@ -20,6 +22,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import about_last_run
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
+from quorate.runs.devices import require_mps_support
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_of,
@@ -48,12 +51,16 @@ def join(
     home: Path | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
+    *,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, float | None]:
     """Run a client until the run is finished; see `run_rank`."""
     identity = ClientIdentity.load(bundle)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
+    run = partial(run_rank, device=device, threads=threads)
     with private_home(folder):
-        return run_until_signal(run_rank(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
+        return run_until_signal(run(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
 
 
 async def run_rank(
@@ -65,6 +72,8 @@ async def run_rank(
     part: tuple[int, int] | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, float | None]:
     """Run a client's rank; its folder below `home` is that of a run, with the trained model.
 
@@ -75,6 +84,8 @@ async def run_rank(
         part: (i, n): train only on shard i of n by the recipe's partition; None: on all data.
         give_up: seconds without contact with the server after which to stop, before the run has started; None: never.
         log: is called with each event, as a line of text.
+        device: where this client's model computes, as `--device`; None: on the CPU.
+        threads: the number of PyTorch's threads; None: 1, with which a client has the bits of a simulation.
 
     Returns:
         The measures of the final model.
@@ -86,7 +97,13 @@ async def run_rank(
     if recipe.federation.hours is not None:
         name = recipe.tables["program"]["name"]
         raise RecipeError(f"`{name}` needs all clients until its end, not at some `hours`", "leave out `hours`")
-    torch.set_num_threads(1)
+    check_options(device, threads)
+    if device == "mps":
+        require_mps_support(recipe)
+    if device is None and recipe.processes.device != "cpu":
+        log(Problem("computing on the CPU: in a federation, each site chooses by --device, and not by [processes]"))
+    device, threads = resolve_device(device), threads or 1
+    torch.set_num_threads(threads)
     require_settled(recipe)
     task = recipe.task(data)
     require_common_scale(task, recipe)
@@ -96,7 +113,7 @@ async def run_rank(
     known, compare = comparison_of(task, shard, recipe) if part is None else NOT_COMPARED
     base = task.base_model or training_of_rank(recipe, task, [1]).base_model
     known = known | base_model_of(base)
-    work = partial(_work, recipe, replace(task, base_model=base), shard, home, data, log)
+    work = partial(_work, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **columns_of(task), **known}
     client = RelayClient(
         identity,
@@ -136,7 +153,15 @@ def _require_model(home: Path, run: str) -> None:
 
 
 def _work(
-    recipe: Recipe, task: Task, shard: Tensor, home: Path, data: Path | None, log: Log, participation: Participation
+    recipe: Recipe,
+    task: Task,
+    shard: Tensor,
+    home: Path,
+    data: Path | None,
+    log: Log,
+    device: str,
+    threads: int,
+    participation: Participation,
 ) -> Finished:
     """Run the program of this client's rank to its end."""
     endpoint, folder, began = participation.endpoint, home / participation.run, time.monotonic()
@@ -147,8 +172,12 @@ def _work(
         shutil.rmtree(folder, ignore_errors=True)  # of a client that ended while it created the folder
         base = {} if task.base_model is None else task.base_model.to_facts()
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
-    with run_folder.held(folder):
+    torch.set_num_threads(threads)  # of the thread that runs the program
+    with run_folder.held(folder, {"device": device, "threads": threads}):
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
+        if device != "cpu":
+            training.move_to(device, model_only=True)
+            log(f"computing on {device}")
         recorder = ClientRecorder(folder, training, trace, participation)
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
         old_rules = run_folder.has_old_rules(run_folder.read(folder))

@@ -40,8 +40,11 @@ def join(
     home: Path | None = None,
     give_up: float | None = None,
     log: Log = log_to_stderr,
+    *,
+    device: str | None = None,
+    threads: int | None = None,
 ) -> dict[str, float | None]:
     """Run a client; see `join` in `client` and `relayed_client`."""
     if recipe.plan(recipe.workers).federated:
-        return client.join(bundle, recipe, data, part, home, give_up, log)
-    return relayed_client.join(bundle, recipe, data, part, home, give_up, log)
+        return client.join(bundle, recipe, data, part, home, give_up, log, device=device, threads=threads)
+    return relayed_client.join(bundle, recipe, data, part, home, give_up, log, device=device, threads=threads)

@@ -47,7 +47,7 @@ class _Collated(Data):
         return self
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
-        return _index(self.x, indices), _index(self.y, indices)
+        return self.move_batch(_index(self.x, indices), _index(self.y, indices))
 
     def batches(self, size: int) -> Iterator[tuple[Any, Any]]:
         return (self.take(part, Rand(0)) for part in torch.arange(len(self)).split(size))

@@ -50,7 +50,7 @@ class Workload:
     fits_one_machine: ClassVar[bool] = False
     """Whether one machine could hold the model and all data, as far as the program says."""
     on_gpus: ClassVar[bool] = True
-    """Whether ranks can train it on GPUs."""
+    """Whether real processes can train it on GPUs."""
 
     def require_device(self, recipe: Recipe) -> None:
         """Refuse a recipe that asks for GPUs which its program would not use.
@@ -61,7 +61,8 @@ class Workload:
         if recipe.processes.device != "cpu" and not self.on_gpus:
             name = recipe.tables["program"]["name"]
             raise RecipeError(
-                f"`{name}` trains on the CPU only, but the recipe asks for GPUs", 'device = "cpu" in [processes]'
+                f"real workers of `{name}` train on the CPU only, but GPUs are requested",
+                'device = "cpu" in [processes]; a simulation takes --device cuda',
             )
 
     def engine(self, recipe: Recipe, asked: str) -> str:

@@ -34,7 +34,6 @@ class Federated(Replicated):
     """The server's model, and those of clients that keep a part for themselves."""
 
     fits_one_machine: ClassVar[bool] = False
-    on_gpus: ClassVar[bool] = False
 
     def engine(self, recipe: Recipe, asked: str) -> str:
         """Return the engine of a federation; in the simulator, it has one of its own.

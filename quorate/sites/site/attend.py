@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from quorate.core import locks
+from quorate.core.devices import check_options, describe_unused_gpu, resolve_device
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import typed, write_atomically
 from quorate.core.log import Problem
@@ -53,11 +54,25 @@ class Attendant:
         rules: the file of its rules; it is read again when it changes.
         code: the folder of the site's copies of code that may run; None: there are none.
         log: is called with each event, as a line of text.
+        device: where trainings compute, in place of the rule `device`.
+        threads: PyTorch's threads of a training, in place of the rule `threads`.
     """
 
     def __init__(
-        self, bundle: Path, home: Path, data: Path, rules: Path, code: Path | None = None, log: Log = log_to_stderr
+        self,
+        bundle: Path,
+        home: Path,
+        data: Path,
+        rules: Path,
+        code: Path | None = None,
+        log: Log = log_to_stderr,
+        *,
+        device: str | None = None,
+        threads: int | None = None,
     ) -> None:
+        check_options(device, threads)
+        resolve_device(device)
+        self._options = {name: value for name, value in (("device", device), ("threads", threads)) if value}
         self._place, self._print = Place(bundle, home, data, code), log
         self._identity, self.site = ClientIdentity.load(bundle), Site(home)
         self.connected = False
@@ -85,7 +100,9 @@ class Attendant:
         Raises:
             QuorateError: if the rules are not valid, or the client is rejected.
         """
-        self._read_rules()
+        if (rules := self._read_rules()) is not None and rules.device is None:
+            for hint in describe_unused_gpu('the rule device = "{}"'):
+                self._print(hint)
         with ExitStack() as held:
             held.enter_context(private_home(self.site.home))
             self.site.create()
@@ -151,7 +168,7 @@ class Attendant:
                 return self._rules
         try:
             changed = self._rules_path.stat().st_mtime if self._rules_path.exists() else 0.0  # before it is read
-            before, self._rules = self._rules, rule_files.load(self._rules_path)
+            before, self._rules = self._rules, self._load_rules()
             is_first, self._rules_time = not self._rules_time, changed
             if not is_first and before != self._rules:
                 self._log("the rules have changed; they hold from now on, also for a training that runs")
@@ -166,6 +183,16 @@ class Attendant:
                 self._log(Problem(f"no training runs here until the rules are valid: {error.problem}"))
             self._rules = None
         return self._rules
+
+    def _load_rules(self) -> Rules:
+        """Read the rules, with this process's options in place of `device` and `threads`.
+
+        Raises:
+            QuorateError: if they are not valid, or name a device that this machine lacks.
+        """
+        rules = rule_files.load(self._rules_path).model_copy(update=self._options)
+        resolve_device(rules.device, 'device = "{}"')
+        return rules
 
     def _decide_anew(self) -> None:
         for id in self._open:
@@ -360,7 +387,7 @@ class Attendant:
         self.site.save(training)
         self._log("takes part", training)
         self._changed.set()
-        share = min(1.0, rules.cpu * (os.cpu_count() or 1))  # of the one processor that a training uses
+        share = min(1.0, rules.cpu * (os.cpu_count() or 1) / rules.threads)  # of the time
         process = asyncio.create_task(self._processes.run(work.train, self._place, training.id, rules, share=share))
         try:
             while not process.done() and self._open.get(training.id, False) and self._still_hold(rules):

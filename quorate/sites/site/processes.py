@@ -1,7 +1,7 @@
 """Processes that compute for a site: they begin quickly, take a share of the processor, and end with their parent.
 
 Each is forked from a process that has imported torch, and runs nothing else. So memory is given back after each
-training, and a crash ends one training only.
+training, and a crash ends one training only. On macOS, each starts a new interpreter.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from quorate.core.parent_process import end_with_parent
+from quorate.core.parent_process import choose_start_method, end_with_parent
 
 _PERIOD = 0.2  # seconds in which a process runs for its share
 _ENDING = 3.0  # seconds that a process has after SIGTERM
@@ -29,14 +29,14 @@ class Processes:
     """
 
     def __init__(self, *preload: str) -> None:
-        self._context = multiprocessing.get_context("forkserver")
+        self._context = multiprocessing.get_context(choose_start_method())
         self._context.set_forkserver_preload(list(preload))
 
     async def run(self, function: Callable[..., None], *arguments: Any, share: float = 1.0) -> int:
         """Run a function to its end, and return the exit status; cancelled, the process ends, too.
 
         Args:
-            share: of one processor, at most.
+            share: of the time in which the process runs, at most.
         """
         process = self._context.Process(target=_run, args=(function, arguments), daemon=True)
         await _in_thread(process.start, lambda: process.kill())

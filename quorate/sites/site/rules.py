@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import re
 import tomllib
 from collections.abc import Iterator
 from datetime import date
@@ -11,9 +12,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
+from quorate.core.devices import NAMES
 from quorate.core.errors import DataError, Forbidden, RecipeError, suggestion
 from quorate.core.files import parsed_toml, read_text
 from quorate.core.hours import Hours
+from quorate.core.limits import THREADS
 from quorate.core.quantities import bytes_per_second
 
 LEAST_PEOPLE = 10
@@ -89,6 +92,9 @@ class Rules(BaseModel):
         until: the day after which no training begins.
         hours: in which this site takes part, such as "20:00-06:00"; None: always.
         cpu: share of this machine's processors, at most.
+        device: where trainings compute: "cpu", "cuda", "cuda:N", "mps", or "auto" for a CUDA device if there is one;
+            None: on the CPU. `--device` takes its place.
+        threads: PyTorch's threads of a training; their number may change the last bits. `--threads` takes its place.
         line: bytes per second that are sent or received, at most, such as "2 Mbit/s"; None: no limit.
         contact: the person responsible at this site, for its reports.
         report: what only this site can say, for its data protection officer.
@@ -117,6 +123,8 @@ class Rules(BaseModel):
     until: date | None = None
     hours: str | None = None
     cpu: float = Field(default=1.0, gt=0, le=1)
+    device: str | None = None
+    threads: int = Field(default=1, ge=1, le=THREADS)
     line: float | None = Field(default=None, gt=0)
     contact: str = ""
     report: Statements = Statements()
@@ -127,6 +135,13 @@ class Rules(BaseModel):
         if text is not None:
             Hours.read(text)
         return text
+
+    @field_validator("device")
+    @classmethod
+    def _check_device(cls, name: str | None) -> str | None:
+        if name is not None and not re.fullmatch(NAMES, name):
+            raise ValueError('it must be "cpu", "cuda", "cuda:N", "mps" or "auto"')
+        return name
 
     @field_validator("line", mode="before")
     @classmethod

@@ -64,6 +64,10 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield f"No training runs here after {rules.until}."
     if rules.cpu < 1:
         yield f"Trainings use at most {rules.cpu:.0%} of this machine's processors."
+    if rules.device not in (None, "cpu"):
+        yield f"Trainings may compute on this machine's GPU ({rules.device})."
+    if rules.threads > 1:
+        yield f"A training computes with {rules.threads} threads."
     if rules.line is not None:
         yield f"They send and receive at most {units.size(rules.line)} per second."
 

@@ -80,7 +80,15 @@ async def take_part(place: Place, id: str, rules: Rules) -> None:
             place.site.save(training)
             gate = record.create_gate(recipe, account, data)
             training.measures = await run_client(
-                identity, recipe, place.home, data=place.data, log=record.log, sends=record.note_reply, gate=gate
+                identity,
+                recipe,
+                place.home,
+                data=place.data,
+                log=record.log,
+                sends=record.note_reply,
+                gate=gate,
+                device=rules.device,
+                threads=rules.threads,
             )
             training.state, training.why, training.details = "ended", "", ""
         if attempt.has_failed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, ClassVar, Self
@@ -64,6 +65,8 @@ class Data:
     """(n, k), from whom the samples come, at a site; see `quorate.tasks.data_gate.people`."""
     has_copies: bool = field(default=False, init=False, repr=False, compare=False)
     """Whether the indices of a DataLoader's sampler have repeated some samples."""
+    device: torch.device = field(default=torch.device("cpu"), init=False, repr=False, compare=False)
+    """The device to which `take` moves each batch; see `with_device`."""
 
     in_memory: ClassVar[bool] = True
     """Whether all samples are in the tensors `x` and `y`."""
@@ -105,6 +108,18 @@ class Data:
         """Return the samples on a device, without their owners."""
         return Data(self.x.to(device), self.y.to(device), None, self.sampling_weights).set_origins(self.origins)
 
+    def with_device(self, device: torch.device | str) -> Data:
+        """Return the samples without their owners; they stay on the CPU, and `take` moves each batch to a device."""
+        held = self.to("cpu")
+        if torch.device(device) != held.device:
+            held = copy(held)
+            object.__setattr__(held, "device", torch.device(device))
+        return held
+
+    def move_batch(self, x: Any, y: Any) -> tuple[Any, Any]:
+        """Return the inputs and targets of a batch on `device`."""
+        return (x, y) if self.device.type == "cpu" else (to_device(x, self.device), to_device(y, self.device))
+
     def set_origins(self, origins: Tensor | None, positions: Tensor | None = None) -> Self:
         """Record from whom these samples come, and return them.
 
@@ -124,7 +139,7 @@ class Data:
             rand: the run's random stream; only samples that are read one by one use it.
             stream: names of the batch's stream below it.
         """
-        return self.x[indices], self.y[indices]
+        return self.move_batch(self.x[indices], self.y[indices])
 
     def digest(self) -> str | None:
         """Return a digest by which changed data are noticed; None if that would take long.
@@ -165,7 +180,7 @@ class CompactData(Data):
         return replace(self, x=self.x.to(device), y=self.y.to(device), key=None).set_origins(self.origins)
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Tensor, Tensor]:
-        return self.x[indices].long(), self.y[indices] * self.weight
+        return self.move_batch(self.x[indices].long(), self.y[indices] * self.weight)
 
     def batches(self, size: int) -> Iterator[tuple[Tensor, Tensor]]:
         return ((x.long(), y * self.weight) for x, y in super().batches(size))

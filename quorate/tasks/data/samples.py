@@ -87,7 +87,6 @@ class Samples(Data):
     collate: Callable[[list[Any]], Any]
     workers: int
     takes_lists: bool
-    device: torch.device
 
     def __init__(
         self,
@@ -109,7 +108,7 @@ class Samples(Data):
             raise DataError(f"`{type(dataset).__name__}` holds no samples")
         values: dict[str, Any] = {"dataset": dataset, "collate": collate, "key": key, "workers": workers}
         values |= {"sampling_weights": sampling_weights, "takes_lists": takes_lists}
-        for name, value in (values | {"device": torch.device("cpu")}).items():
+        for name, value in values.items():
             object.__setattr__(self, name, value)
 
     def __len__(self) -> int:

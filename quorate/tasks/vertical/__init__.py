@@ -211,7 +211,7 @@ class PartyData(Data):
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Tensor, Tensor]:
         """Return the inputs and labels of a batch."""
-        return self.tables.inputs(self._rows[indices]), self.y[indices]
+        return self.move_batch(self.tables.inputs(self._rows[indices]), self.y[indices])
 
     def batches(self, size: int) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield all rows in their order, in batches of at most `size`, for an evaluation."""

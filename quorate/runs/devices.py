@@ -1,0 +1,82 @@
+"""The device and the number of threads of a run: from options, from the recipe, or as before it was stopped."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from quorate.core.devices import count_gpus, describe_unused_gpu, resolve_device
+from quorate.core.errors import RecipeError
+from quorate.core.log import Problem
+from quorate.runs.open_run import Log
+from quorate.runs.recipe.recipe import Recipe
+from quorate.training.prepared import PreparedTask
+
+_OWN_CODE = (
+    "the device {} is not used: the task's own training function receives the model on the CPU, and has to move model"
+    " and batches itself"
+)
+
+
+class UnusedDevice(Problem):
+    """The note that a training can't use the device that was requested."""
+
+
+def with_settings(recipe: Recipe, table: str, **values: Any) -> Recipe:
+    """Return a recipe with other values in [simulator] or [processes]; None keeps a value."""
+    given = {name: value for name, value in values.items() if value is not None}
+    return replace(recipe, **{table: getattr(recipe, table).model_copy(update=given)}) if given else recipe
+
+
+def suggest_gpu(recipe: Recipe, device: str | None, option: str = "--device {}") -> list[str]:
+    """Return a hint if this machine has a GPU, and neither an option nor the recipe names a device."""
+    return [] if device is not None or "device" in recipe.processes.model_fields_set else describe_unused_gpu(option)
+
+
+def choose_shared_device(recipe: Recipe, device: str | None, log: Log) -> str:
+    """Return the device on which all workers of this machine compute: that of the option, or else the recipe's.
+
+    A recipe for a cluster with GPUs can be tried on a machine without one.
+
+    Raises:
+        RecipeError: if the option names a device that this machine lacks, or that can't train the recipe.
+    """
+    if device == "mps":
+        require_mps_support(recipe)
+    if device is None and recipe.processes.device == "cuda" and not count_gpus():
+        log(Problem('computing on the CPU: the recipe has `device = "cuda"`, but PyTorch finds no GPU on this machine'))
+        return "cpu"
+    return resolve_device(device or recipe.processes.device)
+
+
+def require_mps_support(recipe: Recipe) -> None:
+    """Refuse Apple's GPU for a training that needs float64, which it lacks.
+
+    Raises:
+        RecipeError: naming the part of the recipe.
+    """
+    if not recipe.plan(recipe.workers).federated:
+        name = recipe.tables["program"]["name"]
+        raise RecipeError(
+            f"Apple's GPU (mps) trains the clients of federated programs only, but the program is `{name}`",
+            "--device cpu",
+        )
+    if recipe.privacy.example_clip_norm is not None:
+        raise RecipeError("DP-SGD (`example_clip_norm`) needs float64, which Apple's GPU (mps) lacks", "--device cpu")
+
+
+def move_training(recipe: Recipe, training: PreparedTask, device: str, log: Log) -> None:
+    """Move a task that was loaded and checked on the CPU to a device; of a federation, only the model moves.
+
+    Raises:
+        RecipeError: if the device can't train it.
+    """
+    if device == "cpu":
+        return
+    if getattr(training, "own_code", None) is not None:
+        log(UnusedDevice(_OWN_CODE.format(device)))
+        return
+    if device == "mps":
+        require_mps_support(recipe)
+    training.move_to(device, model_only=recipe.plan(recipe.workers).federated)
+    log(f"computing on {device}")

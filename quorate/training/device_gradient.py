@@ -1,0 +1,80 @@
+"""Gradients of a model on a GPU, for callers whose parameters stay on the CPU, such as the clients of a federation.
+
+Codecs, masks, noise and the network then work as without a GPU. Each call copies the parameters to the device and the
+gradient back. `quorate.federated.local.train` avoids these copies: it moves the parameters once for all local steps.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.devices import find_device
+from quorate.core.errors import RecipeError
+from quorate.training.gradient import Batch, Gradient
+
+
+class DeviceGradient(Gradient):
+    """A `Gradient` that takes parameters on any device, and returns the gradient on theirs."""
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the model."""
+        return find_device(self.objective)
+
+    def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
+        moved = parameters.to(self.device)
+        loss, gradient = super().__call__(moved, batch)
+        if moved is not parameters and not torch.equal(written := moved.to(parameters.device), parameters):
+            parameters.copy_(written)  # by the forward pass, as in an embedding with `max_norm`
+        return loss, gradient.to(parameters.device)
+
+    def descend(self, parameters: Tensor, batch: Batch, lr: float, decay: float = 0.0) -> float:
+        moved = parameters.to(self.device)
+        loss = super().descend(moved, batch, lr, decay)
+        if moved is not parameters:
+            parameters.copy_(moved)
+        return loss
+
+    def probe(self, parameters: Tensor, batch: Batch) -> None:
+        super().probe(parameters.to(self.device), batch)
+
+    def adopt(self, parameters: Tensor) -> None:
+        """Make the module's parameters views of a flat tensor (d,), or of its copy if it is on another device."""
+        super().adopt(parameters.to(self.device))
+
+    @property
+    def sequential(self) -> str:
+        """Why gradients of several workers can't be computed in one pass."""
+        return "the model is on a GPU"
+
+
+def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callable[..., Tensor]:
+    """Return a loss whose tensors, such as class weights, are on a device; the given one stays, for evaluations.
+
+    Raises:
+        RecipeError: if it has parameters, and the device is a GPU.
+    """
+    if torch.device(device).type == "cpu":
+        return loss
+    if isinstance(loss, nn.Module):
+        if any(each.requires_grad for each in loss.parameters()):
+            raise RecipeError(
+                "the loss has parameters to train, but evaluations compute it on the CPU, and training on a GPU",
+                "move these parameters into the model, or train with --device cpu",
+            )
+        return copy.deepcopy(loss).to(device)
+    if isinstance(loss, partial) and any(isinstance(each, Tensor) for each in (*loss.args, *loss.keywords.values())):
+
+        def move(value: Any) -> Any:
+            return value.to(device) if isinstance(value, Tensor) else value
+
+        moved = partial(loss.func, *map(move, loss.args), **{name: move(each) for name, each in loss.keywords.items()})
+        vars(moved).update(vars(loss))
+        return moved
+    return loss
