@@ -34,7 +34,7 @@ from quorate.engines.processes.process_group import group
 from quorate.exchange.exchange import Exchange
 
 SIZES = {"8m": (784, 2048, 2048, 1024, 10), "1m": (784, 1024, 192, 10)}
-NAMES = ("int8", "sampled_k", "gaussian_k", "power_sgd")
+TARGETS = {"int8": 25, "sampled_k": 10, "gaussian_k": 25, "power_sgd": 25}  # percent
 BATCH = 32
 
 
@@ -161,7 +161,7 @@ def report(found: dict[str, dict[str, Any]], size: str) -> None:
             figure(
                 f"CPU time added to a dense step, model of {size}: {name}",
                 middle,
-                25 if name in NAMES else None,
+                TARGETS.get(name),
                 at_least=False,
                 quartiles=[low, high],
                 over_alone=100 * added["alone"][1],
@@ -183,7 +183,7 @@ def report(found: dict[str, dict[str, Any]], size: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="fewer and shorter blocks")
-    parser.add_argument("--codecs", nargs="+", default=list(NAMES))
+    parser.add_argument("--codecs", nargs="+", default=list(TARGETS))
     parser.add_argument("--model", choices=list(SIZES), default="8m")
     parser.add_argument("--profile", metavar="CODEC", help="show where the time of one way goes")
     parser.add_argument("--worker", nargs="+", help=argparse.SUPPRESS)

@@ -69,7 +69,7 @@ def test_sums_and_residuals_have_the_bits_of_plain_error_feedback(codec: Codec) 
     updates = draw_updates(6)
     updates[0, 0] = 0
     updates[:, :, 5000:6000] = 0
-    updates[:, 1, 7000:8000] *= 1e-40
+    updates[:3, :, 7000:8000] *= 1e-37  # steps that a weight would round
     residuals, expected = torch.zeros(len(WEIGHTS), D), []
     for step, of_step in enumerate(updates):
         total = torch.zeros(D)

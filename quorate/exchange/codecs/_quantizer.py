@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from math import inf
+from math import frexp, inf
 from typing import Annotated, ClassVar, NamedTuple
 
 import torch
@@ -160,12 +160,24 @@ class Quantizer(Plain, ABC):
         The bits are those of `add` for each message in turn, on a total of zeros.
         """
         spare = total.new_empty(self._longest(total))
+        head, *side = messages[0]
+        weighted = self._weight_numbers(self._numbers(head, tuple(side), total), shares[0])
+        if weighted is not None:  # the first message is decoded into the total, which saves two passes
+            messages = [(head, weighted), *messages[1:]]
         for parts in zip(*(self._unpacked(head, tuple(side), total) for head, *side in messages), strict=True):
-            piece = total[parts[0][0]].zero_()
-            decoded = spare[: len(piece)]
-            for (_, codes, numbers), share in zip(parts, shares, strict=True):
+            place, codes, numbers = parts[0]
+            piece, decoded = total[place], spare[: codes.numel()]
+            if weighted is None:
+                piece.zero_()
+            else:
+                self.dequantize(codes, numbers, piece.view_as(codes))
+            for (_, codes, numbers), share in list(zip(parts, shares, strict=True))[weighted is not None :]:
                 self.dequantize(codes, numbers, decoded.view_as(codes))
                 piece.add_(decoded, alpha=share)
+
+    def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
+        """Return numbers with which a message decodes to exactly `share` times its values; None if there are none."""
+        return None
 
     def _encode(self, x: Tensor, at: StepContext, *, take: bool) -> tuple[Tensor, Side]:
         head, numbers = self.emits(x)
@@ -268,6 +280,13 @@ class UniformQuantizer(Quantizer):
         if unused:
             codes = codes.bitwise_left_shift(unused).view(torch.int8).bitwise_right_shift_(unused)
         out.copy_(codes.view(torch.int8)).mul_(numbers)  # a product of two dtypes would allocate a converted copy
+
+    def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
+        """Multiply the steps by a share that is a power of two, unless that rounds one of them."""
+        if frexp(share)[0] != 0.5 or share > 1:
+            return None
+        weighted = numbers * share
+        return weighted if ((weighted / share == numbers) & (numbers > 0)).all() else None
 
 
 def largest(rows: Tensor, spare: Tensor) -> Tensor:

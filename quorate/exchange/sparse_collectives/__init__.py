@@ -99,7 +99,11 @@ class SparseMessage:
         def add_up() -> Tensor:
             checked = list(require_shapes(messages, self.like, self.codec))
             weights = [1 / len(messages)] * len(messages) if self.weights is None else self.weights
-            if self.update.is_cpu and (found := quantizer_of(self.codec, len(self.update))):
+            if (
+                self.update.is_cpu
+                and self.update.is_contiguous()
+                and (found := quantizer_of(self.codec, len(self.update)))
+            ):
                 quantizer, scale = found
                 total = torch.empty_like(self.update) if self._holds_message else self.update
                 quantizer.sum_into(total, checked, [weight * scale for weight in weights])
