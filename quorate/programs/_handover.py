@@ -21,6 +21,9 @@ from quorate.training.training import Training
 
 _GROUP = "group"  # in a worker's own state: what only the workers that train have in common
 _TICK = 1 << 19  # tag of the messages that tell a waiting rank 0 how far the training is
+_ROUNDING = ("bf16", "int8")  # codecs that `auto` chooses where the links are too slow for float32
+# Running means in the state of torch's optimizers. Other entries may be copies of parameters, which must be exact.
+_MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"})
 
 
 class GroupTraining:
@@ -246,7 +249,7 @@ class HandoverNode:
         if self.done and not before.uses_all and not set(way.members(size)) <= set(before.members(size)):
             await self._share_state()
         elif before.period > 1 and way.period == 1 and way.alone < 0 and self.worker.rank in before.members(size):
-            await self._average_optimizer(self._group, self.weight)
+            await self._average_optimizer(self._group, self.weight, rounds_moments=before.codec in _ROUNDING)
         self._reset_exchange()
 
     async def average_all(self) -> None:
@@ -264,8 +267,12 @@ class HandoverNode:
         self.own["parameters"] = await self.worker.all_reduce(self.parameters.clone(), weight)
         await self._average_optimizer(self.worker, weight)
 
-    async def _average_optimizer(self, node: Node, weight: float) -> None:
-        """Give a node's workers the weighted mean of their optimizer states; one without a state learns its shapes."""
+    async def _average_optimizer(self, node: Node, weight: float, *, rounds_moments: bool = False) -> None:
+        """Give a node's workers the weighted mean of their optimizer states; one without a state learns its shapes.
+
+        Args:
+            rounds_moments: whether running means of gradients and their squares are sent as bfloat16.
+        """
         training = self._training
         if training.in_loop:
             await training.average_optimizer(node)  # type: ignore[attr-defined]
@@ -275,6 +282,9 @@ class HandoverNode:
         held, mean_state = flatten(branch(self.own, "optimizer")), dict[str, Tensor]()
         for name, each in leaves(like):
             value = held.get(name, each)
+            if rounds_moments and value.dtype == torch.float32 and name.rpartition(".")[2] in _MOMENTS:
+                mean_state[name] = (await node.all_reduce((weight * value).bfloat16())).float()
+                continue
             exact = value.clone() if value.is_floating_point() else value.double()
             total = await node.all_reduce(exact, weight)
             mean_state[name] = total if value.is_floating_point() else total.round().to(value.dtype)

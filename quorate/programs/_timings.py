@@ -29,6 +29,8 @@ _SLOW = 2.0  # seconds from which on an exchange is not timed
 _ENTRIES = 1 << 12  # of the first all-reduce that measures the rate of the links
 _QUICK, _ATTEMPTS = 0.05, 3  # seconds below which something is timed again, and the largest number of attempts
 _NOTICEABLE = 0.01  # seconds that a message must add to the latency, so that the rate can be told from it
+# A transfer of at least so many seconds and latencies is timed once, since opening connections adds little to it.
+_LONG, _LONG_IN_LATENCIES = 0.5, 50
 _TRIAL_SHARE = 0.25  # of the time that an exchange may save, which its trial may take
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
@@ -155,15 +157,16 @@ class Forecaster:
             self.timings = replace(self.timings, timed=timed)
 
     async def _time_exchange(self, node: Node, exchange: Exchange, done: int) -> float:
-        """Return the seconds of an exchange, after one that opens the connections and aligns the workers."""
+        """Return the seconds of an exchange; a short one follows another that opens connections and aligns workers."""
         training, update = self._training, self._training.initial()
         context, state = StepContext(done, node.rank, node.size, training.rand), exchange.init(update)
-        taken = list[float]()
-        for _ in range(_ATTEMPTS if exchange.message_bytes(update) / self.timings.rate < _NOTICEABLE else 2):
+        taken, transfer = list[float](), exchange.message_bytes(update) / self.timings.rate
+        is_long = transfer >= max(_LONG, _LONG_IN_LATENCIES * self.timings.latency)
+        for _ in range(1 if is_long else _ATTEMPTS if transfer < _NOTICEABLE else 2):
             began = node.now()
             _, state = await exchange(node, update.clone(), state, context)
             taken.append(node.now() - began)
-        return max(await gather(node, training, min(taken[1:])))
+        return max(await gather(node, training, min(taken[1:] or taken)))
 
 
 async def gather(node: Node, training: Training, number: float) -> list[float]:

@@ -13,6 +13,8 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
+from quorate.programs._handover import HandoverNode
+from quorate.programs._timings import Forecaster, Timings
 from quorate.programs._ways import DIFFERENT_DATA, Way
 from quorate.programs.auto import CHOICE, auto
 from quorate.programs.local_sgd import local_sgd
@@ -104,6 +106,40 @@ def test_averages_are_not_delayed_if_the_optimizer_has_momentum(momentum, is_own
     with_buffers = classes(lambda: torch.nn.Sequential(torch.nn.BatchNorm1d(6), model()), n=400)
     _, _, ways = run(cluster(1e7, 20e-3), 8, made=training(with_buffers, 2), optimizer=sgd)
     assert {(each.period, each.overlap > 0) for each in ways} == {(4, not momentum)}
+
+
+@pytest.mark.parametrize(("rate", "trials"), [(1e4, 1), (1e5, 2)])
+def test_a_long_exchange_is_timed_once(rate, trials):
+    made, trace = training(classes(model, n=400), 2), Trace(2)
+
+    async def measure(node):
+        forecaster = Forecaster(made, Exchange(), 32, Timings((1e3, 1e3), 0.0, latency=1e-3, rate=rate), False)
+        await forecaster.time_exchanges(node, 4, 0, 0, 1000)
+        return [each for each in forecaster.timings.timed if each >= 0]
+
+    (seconds,), _ = Simulator(2, cluster(rate), trace=trace).run(measure)
+    assert seconds == pytest.approx(made.layout.numel / rate, rel=0.1)  # int8
+    assert trace.seconds == pytest.approx(trials * seconds, rel=0.1)
+
+
+@pytest.mark.parametrize(("codec", "width"), [("dense", 4), ("int8", 2)])
+def test_moments_are_averaged_in_half_the_bytes_after_local_steps_with_rounded_messages(codec, width):
+    made, trace = training(classes(model, n=400), 2), Trace(2)
+    moments = torch.rand(2, 2, made.layout.numel, generator=torch.Generator().manual_seed(0))
+
+    async def change(node):
+        state = {"exp_avg": moments[node.rank, 0], "exp_avg_sq": moments[node.rank, 1], "step": torch.tensor(1001.0)}
+        handover = HandoverNode(node, made, ADAM, 32, 1001, {}, {"parameters": made.initial(), "optimizer": state})
+        handover.begin(Way(period=4, codec=codec), {})
+        await handover.change_to(Way(codec="power_sgd"))
+        return handover.own["optimizer"]
+
+    first, second = Simulator(2, cluster(1e4), trace=trace).run(change)
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    found = torch.stack([first["exp_avg"], first["exp_avg_sq"]])
+    torch.testing.assert_close(found, moments.mean(0), rtol=2**-7 if width == 2 else 1e-6, atol=0)
+    assert first["step"] == 1001
+    assert trace.seconds == pytest.approx(2 * width * made.layout.numel / 1e4, rel=0.1)
 
 
 def test_a_way_without_a_limit_or_a_known_gain_has_a_reason():
