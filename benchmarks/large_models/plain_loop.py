@@ -1,7 +1,7 @@
 """Does a recipe with one worker need more memory or CPU time than a plain PyTorch loop?
 
 `quorate run` and the script `plain_script.py` fine-tune distilgpt2 and SmolLM2-135M-Instruct, as a whole and with LoRA
-of rank 8: 12 steps of AdamW on the same batches of 4 sequences of 128 tokens, in float32 on one thread. Both tokenize
+of rank 8: 12 steps of AdamW on the same batches of 4 sequences of 64 tokens, in float32 on one thread. Both tokenize
 the text, evaluate on 16 sequences, and save the model; they must reach the same test loss. The recipe has all defaults,
 so it also runs its self-check and its diagnosis, and writes a checkpoint and a report. Each contender is a new process.
 
@@ -152,7 +152,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--models", nargs="+", default=MODELS)
     parser.add_argument("--trained", nargs="+", choices=["whole", "lora"], default=["whole", "lora"])
-    for name, default in (("steps", 12), ("batch", 4), ("length", 128), ("repeats", 1)):
+    for name, default in (("steps", 12), ("batch", 4), ("length", 64), ("repeats", 1)):
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
     if options.quick:

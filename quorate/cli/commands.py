@@ -24,7 +24,7 @@ from quorate.cli.elapsed_time import measured
 from quorate.core import torchrun
 from quorate.core.errors import QuorateError, QuorateWarning, format_error, suggestion
 from quorate.core.extras import EXTRAS, installation
-from quorate.core.memory import keep_freed_memory
+from quorate.core.memory import collecting_less_garbage, keep_freed_memory
 from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
 
 if TYPE_CHECKING:
@@ -202,7 +202,9 @@ def _run(name: str) -> int:
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
-        status = application(name)(standalone_mode=False)  # typer returns a command's status; 130 for Ctrl-C
+        with collecting_less_garbage():  # it imports PyTorch
+            run_command = application(name)
+        status = run_command(standalone_mode=False)  # typer returns a command's status; 130 for Ctrl-C
     except QuorateError as error:
         err_console.print(format_error(error))
         return 1

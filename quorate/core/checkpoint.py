@@ -20,12 +20,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
+from safetensors import SafetensorError
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.files import write_atomically
+from quorate.core.tensor_files import read_tensors, write_tensors
 from quorate.core.trees import Tree, leaves, nest
 
 _NAME = re.compile(r"step-(\d{8})\.(\d+)-of-(\d+)\.safetensors")
@@ -90,10 +89,10 @@ def write(
             same[name] = places[place]
         else:
             places[place] = name
-            tensors[name] = tensor.detach().clone().contiguous().cpu()
+            tensors[name] = tensor
     metadata = {"step": step, "writer": writer, "writers": writers, "same": same, "facts": dict(facts)}
     folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(path_of(folder, step, writer, writers), save(tensors, {"quorate": json.dumps(metadata)}))
+    write_tensors(path_of(folder, step, writer, writers), tensors, {"quorate": json.dumps(metadata)})
     if complete is None:
         _remove_old(folder, writer, writers, steps(folder, writers))
     else:
@@ -174,9 +173,8 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
     for writer in range(writers) if only is None else [only]:
         path = path_of(folder, step, writer, writers)
         try:
-            with safe_open(path, framework="pt") as file:
-                held = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - no mapping
-                metadata = json.loads((file.metadata() or {})["quorate"])
+            held, texts = read_tensors(path)
+            metadata = json.loads(texts["quorate"])
             held |= {name: held[origin] for name, origin in dict(metadata["same"]).items()}
             if (metadata["step"], metadata["writer"], metadata["writers"]) != (step, writer, writers):
                 raise ValueError("it is of another step or writer")

@@ -6,10 +6,10 @@ import hashlib
 import json
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from quorate.core.messages import described
+from quorate.core.tensor_files import iterate_bytes
 
 DIGEST_BYTES = 32
 
@@ -18,11 +18,11 @@ def digest_of(tensor: Tensor) -> bytes:
     """Return the SHA-256 digest of a tensor's dtype, shape and bits, in little-endian order.
 
     Args:
-        tensor: of any shape and dtype; it is copied to the CPU. 0.0 and -0.0 differ.
+        tensor: of any shape and dtype; it is copied to the CPU in pieces. 0.0 and -0.0 differ.
     """
-    content = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
     hashed = hashlib.sha256(described((tensor,)).encode())
-    hashed.update(content.numpy().data)
+    for piece in iterate_bytes(tensor):
+        hashed.update(piece)
     return hashed.digest()
 
 

@@ -12,7 +12,7 @@ import select
 import shlex
 import stat
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import isfinite
 from pathlib import Path
@@ -52,10 +52,11 @@ def typed(path: Path | str) -> str:
     return shlex.quote(str(path)) if re.search(r"[^\w@%+=:,./-]", str(path)) else str(path)
 
 
-def write_atomically(path: Path, content: bytes, private: bool = False) -> None:
+def write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], private: bool = False) -> None:
     """Write a file next to its place, flush it to the disk, and move it into place.
 
     Args:
+        content: the file's bytes, or pieces of them.
         private: only its owner can ever read it.
 
     Raises:
@@ -67,18 +68,18 @@ def write_atomically(path: Path, content: bytes, private: bool = False) -> None:
         raise WriteError(path, error) from error
 
 
-def _write_atomically(path: Path, content: bytes, private: bool) -> None:
+def _write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], private: bool) -> None:
     temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
     if private:
         temporary.unlink(missing_ok=True)
     mode = 0o600 if private else 0o666
     try:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            file.write(content)
+            file.writelines([content] if isinstance(content, bytes | bytearray | memoryview) else content)
             file.flush()
             sync_descriptor(file.fileno())
         os.replace(temporary, path)
-    except OSError:
+    except BaseException:  # also Ctrl-C, as a large file takes long
         with suppress(OSError):
             temporary.unlink()
         raise

@@ -7,11 +7,21 @@ tensors. PyTorch frees at once, and glibc returns much of that to the system.
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of glibc's `mallopt`
 _MOST = 1 << 25  # bytes, the largest that `mallopt` takes for the latter
 _LARGE = 1 << 20
+LARGE_MODEL = 1 << 25
+"""Bytes of parameters from which avoiding a copy of them is worth some calls of Python."""
+
+
+def is_large(size: int) -> bool:
+    """Return whether parameters of so many bytes are those of a large model."""
+    return size >= LARGE_MODEL
 
 
 def _set(parameter: int, value: int) -> None:
@@ -32,6 +42,12 @@ def keep_freed_memory() -> None:
     _set(_TRIM_THRESHOLD, 2**31 - 1)
 
 
+def release_freed_memory() -> None:
+    """Return the memory that glibc has kept of freed tensors, before tensors that are too large to reuse it."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def return_large_tensors() -> None:
     """Let the memory of large tensors go back to the system as soon as they are freed.
 
@@ -39,3 +55,22 @@ def return_large_tensors() -> None:
     come and go would take twice the memory.
     """
     _set(_MMAP_THRESHOLD, _LARGE)
+
+
+@contextmanager
+def collecting_less_garbage(new_objects: int = 100_000) -> Iterator[None]:
+    """Run the garbage collector less often.
+
+    Imports and simulations make very many objects, but hardly any garbage in reference cycles: at Python's own pace,
+    the search for it takes an eighth of the time with federations, and half of it with thousands of coroutines.
+    Existing objects are not frozen, because `gc.unfreeze` would also release those that the caller has frozen.
+
+    Args:
+        new_objects: the number of new objects after which the youngest generation is searched.
+    """
+    thresholds = gc.get_threshold()
+    gc.set_threshold(new_objects, 50, 100)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)

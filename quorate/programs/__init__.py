@@ -68,6 +68,8 @@ class Plan:
         plain_step: how the self-check simulates a step; None if the step is not meant to equal a plain loop's.
         secret_state: The names in the shared state that depend on secrets of the workers. No step may read them,
             because proofs leave them out.
+        updates_in_place: The shared state holds the only parameters and optimizer's state, and all ranks give them to
+            the same update in each step. A run then keeps no copy of them, nor of the initial parameters, in memory.
     """
 
     trainers: int
@@ -90,6 +92,7 @@ class Plan:
     workload: str = ""
     plain_step: PlainStepSetup | None = None
     secret_state: tuple[str, ...] = ()
+    updates_in_place: bool = False
 
     def __post_init__(self) -> None:
         kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}

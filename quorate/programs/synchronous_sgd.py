@@ -26,7 +26,8 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, **_: Any) -> Plan:
-    return Plan(size, plain_step=PlainStepSetup(min(size, 2), min(size, 2), settings={"load_balancing": False}))
+    plain_step = PlainStepSetup(min(size, 2), min(size, 2), settings={"load_balancing": False})
+    return Plan(size, plain_step=plain_step, updates_in_place=True)
 
 
 @planned(_plan)
@@ -66,10 +67,12 @@ async def synchronous_sgd(
         loss = whole.scale_loss(loss, samples, balancer.sizes)
         context = StepContext(step, node.rank, node.size, training.rand)
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, balancer.weights)
+        del gradient  # each of these is as large as the model
         factor = learning_rate(step, node.size)
         parameters, optimizer_state = await node.compute(
             update.at(step), parameters, aggregate, optimizer_state, factor, donate=True
         )
+        del aggregate
         if balancer.due():
             await balancer.balance(step + 1)
         node.commit(

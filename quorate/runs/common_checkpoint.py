@@ -10,18 +10,17 @@ columns of their own get no files of one another.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from math import prod
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from safetensors.torch import load as load_tensors
-from safetensors.torch import save
 
 from quorate.core import checkpoint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import write_atomically
-from quorate.core.trees import flatten, nest
+from quorate.core.trees import Tree, flatten, nest
 from quorate.engines.processes.json_gathering import gather_json
 from quorate.runs import run_folder
 from quorate.runs.lost_checkpoints import last_complete, lost_writers, replace_lost
@@ -48,14 +47,32 @@ def common_checkpoint(where: Path, recipe: Recipe, rank: int, size: int) -> Chec
     _distribute(where, recipe, size, step, {each: [each] for each in range(size)}, files)
     _remove_those_of_others(where, rank, size)
     saved = checkpoint.read(where / "checkpoints", step, size, only=rank)
-    packed = torch.frombuffer(bytearray(save(flatten(saved.shared))), dtype=torch.uint8)
-    length = torch.tensor([len(packed)])
-    dist.broadcast(length, 0)
-    _require_bounded(int(length), "of shared state")
+    held, own, facts = flatten(saved.shared) if rank == 0 else {}, saved.own, saved.facts
+    del saved  # on another machine than rank 0's, with its own copy of the shared state
+    return Checkpoint(step, _broadcast_state(held, rank), own, facts)
+
+
+def _broadcast_state(held: Mapping[str, torch.Tensor], rank: int) -> Tree:
+    """Return rank 0's tensors on all ranks, without a further copy of them; every rank calls this.
+
+    Raises:
+        RunError: if rank 0 announces something else than tensors of a bounded size.
+    """
+    described = [[name, str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in held.items()]
+    announced = gather_json(described, "the tensors of the shared state")[0]
+    try:
+        kinds = {str(name): (vars(torch)[dtype], torch.Size(shape)) for name, dtype, shape in announced}
+        if not all(isinstance(dtype, torch.dtype) and min(shape, default=0) >= 0 for dtype, shape in kinds.values()):
+            raise ValueError("a dtype or a shape is invalid")
+    except (KeyError, TypeError, ValueError) as error:
+        raise RunError(f"rank 0 announces a shared state that does not consist of tensors: {error}") from error
+    _require_bounded(max(1, sum(prod(shape) * dtype.itemsize for dtype, shape in kinds.values())), "of shared state")
     if rank != 0:
-        packed = torch.empty(int(length), dtype=torch.uint8)
-    dist.broadcast(packed, 0)
-    return Checkpoint(saved.step, nest(load_tensors(packed.numpy().tobytes())), saved.own, saved.facts)
+        held = {name: torch.empty(shape, dtype=dtype) for name, (dtype, shape) in kinds.items()}
+    for tensor in held.values():
+        if tensor.numel():
+            dist.broadcast(tensor.view(-1).view(torch.uint8), 0)
+    return nest(held)
 
 
 def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Callable[[str], None]) -> None:

@@ -7,6 +7,7 @@ has ended, its result is evaluated, saved and reported here, too, whatever has r
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -18,11 +19,13 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import NOT_FINITE, QuorateError, RunError
+from quorate.core.memory import release_freed_memory
 from quorate.core.metrics import read_directions
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.runs import run_folder, workloads
 from quorate.runs.early_stopping import TrainingEnded, describe_result, make_best_model
+from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.observers import observed
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
@@ -145,6 +148,18 @@ class OpenRun:
     def training(self) -> PreparedTask:
         """The task, prepared for the ranks that run here."""
         return self.load()
+
+    def unload(self) -> None:
+        """Free the memory of the task, which is loaded again if it is needed."""
+        if vars(self).pop("training", None) is not None:
+            gc.collect()
+            release_freed_memory()
+
+    def offload_initial(self) -> InitialParameters | None:
+        """Free the memory of the initial parameters if the program allows it; the result is for the recorder."""
+        if not self.recipe.plan(self.size).updates_in_place or type(self.training) is not Training:
+            return None
+        return InitialParameters(self.training, self.where)
 
     def recorder(
         self, ranks: Sequence[int], writers: int, trace: Trace, resumed: Checkpoint | None = None, **more: Any

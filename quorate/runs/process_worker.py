@@ -109,6 +109,7 @@ def _limit_memory(training: Training, rank: int, ranks_here: int) -> None:
 def _run(run: OpenRun, store: Store, device: str) -> None:
     """Take part as this process's rank, whose process group is initialised."""
     recipe, where, size, rank = run.recipe, run.where, run.size, dist.get_rank()
+    initial = run.offload_initial()
     with _peer_errors(rank, "agree on a checkpoint to resume from", store):
         resumed = common_checkpoint(where, recipe, rank, size)
     if recipe.plan(size).needs_equal_machines:
@@ -127,7 +128,9 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
     peers = StopAgreement(PrefixStore("stopping", store), rank, size, recipe.plan(size).may_leave)
     speaks = rank == run_folder.read(where).get("rank", 0)
     run.stop = stop_checkpoint(recipe, size, print_event if speaks else lambda text: None, peers)
-    record = run.recorder(ranks, size, trace, resumed, counters=EnergyCounters(), write=write, model=model)
+    record = run.recorder(
+        ranks, size, trace, resumed, counters=EnergyCounters(), write=write, model=model, initial=initial
+    )
     with run.recorded(record, ranks) as records:
         on_lost = print_event if recipe.plan(size).fault_tolerant else None
         node = ProcessNode(

@@ -46,6 +46,7 @@ from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
     from quorate.runs.energy_counters import EnergyCounters
+    from quorate.runs.initial_parameters import InitialParameters
     from quorate.runs.stop_checkpoint import StopCheckpoint
 
 Progress = Callable[[int, dict[str, float]], None]
@@ -89,6 +90,7 @@ class RunRecorder:
         last: the last step, after which there is a checkpoint, too: what follows the training may take long.
         write: writes checkpoints, as `quorate.core.checkpoint.write` does.
         stop: adds a checkpoint when a signal stops the run.
+        initial: lets `restore` return a state that the ranks may write to; None: it is read-only.
     """
 
     def __init__(
@@ -109,7 +111,12 @@ class RunRecorder:
         write: Callable[..., None] = checkpoint.write,
         model: ModelAtStep | None = None,
         stop: StopCheckpoint | None = None,
+        initial: InitialParameters | None = None,
     ) -> None:
+        self._initial = initial
+        self._writable: Tree | None = None
+        self.restores_writable = initial is not None
+        """Whether the ranks may write to the state that `restore` returns."""
         self._write, self._model, self._stop = write, model, stop
         self._more, self._best, self._reported, self._counters = more, best, reported, counters
         self._folder, self._ranks, self._settings = folder, ranks, settings
@@ -172,9 +179,11 @@ class RunRecorder:
         Raises:
             QuorateError: if the checkpoint does not fit the recipe's model or codecs.
         """
-        if self._resumed is None:
-            return 0, shared, own
-        return restored(self._resumed, rank, shared, own, self._training.layout)
+        if self._resumed is not None:
+            return restored(self._resumed, rank, shared, own, self._training.layout)
+        if self._initial is not None:  # simulated ranks share one copy
+            shared = self._writable = self._writable or self._initial.make_writable(shared)
+        return 0, shared, own
 
     def should_checkpoint(self, step: int) -> bool:
         """Return whether a checkpoint is taken at a step."""
@@ -227,7 +236,7 @@ class RunRecorder:
                 self._done(step, self._steps.pop(step))
 
     def _done(self, step: int, each: _Step) -> None:
-        self.steps = step
+        self.steps, self._writable = step, None
         self._suspects.done(step)
         losses = [loss for loss in each.losses.values() if not isnan(loss)]
         if losses:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.core.files import typed as quoted
-from quorate.core.memory import keep_freed_memory
+from quorate.core.memory import collecting_less_garbage, keep_freed_memory
 from quorate.core.registry import typed
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
@@ -110,9 +110,14 @@ def begin(
     result = chosen.take_part(lambda: create()[0], recipe, data, progress)
     if result is not None:
         return result
-    where, (settled, training, _) = create()
-    run = OpenRun(where, settled, size, lambda: training, progress, log, show)
+    with collecting_less_garbage():  # loading a task imports libraries
+        where, (settled, training, _) = create()
+    run = OpenRun(where, settled, size, partial(chosen.load, settled, size, data), progress, log, show)
+    run.training = training
+    del training
     with watch(run):
+        if chosen.name == "processes":  # each worker loads the task itself
+            run.unload()
         return _carry_out(chosen, run)
 
 

@@ -42,13 +42,13 @@ from typing import Any
 
 import tomli_w
 import torch
-from safetensors.torch import save
 from torch import Tensor
 
 from quorate.core import checkpoint, locks
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import parsed_toml, typed, write_atomically, write_json
 from quorate.core.settings import RecordSettings, checked
+from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
@@ -436,7 +436,8 @@ def sha256(*parameters: Tensor) -> str:
     """Return the SHA-256 of the parameters' bytes, little-endian, in the layout's order."""
     digest = hashlib.sha256()
     for each in parameters:
-        digest.update(each.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        for piece in iterate_bytes(each):
+            digest.update(piece)
     return digest.hexdigest()
 
 
@@ -450,9 +451,7 @@ def save_parameters(
         rank: of a party that keeps its layers; another one than 0 has a file of its own.
     """
     trained = {name.removeprefix("model."): view for name, view in layout.views(parameters).items()}
-    held = {**trained, **(untrained or {})}
-    content = save({name: tensor.detach().cpu().clone() for name, tensor in held.items()})
-    write_atomically(folder / parameters_name(rank), content)
+    write_tensors(folder / parameters_name(rank), {**trained, **(untrained or {})})
 
 
 def parameters_name(rank: int) -> str:

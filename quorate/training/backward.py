@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -22,11 +24,15 @@ class Backward:
         self._bytes_before = [offset * layout.dtype.itemsize for name, _, offset in layout.places if name in parameters]
         self._unused: frozenset[str] | None = None
         self._has_unused = False
+        self._sums: dict[str, Tensor] | None = None
+        self._begun = set[str]()
 
     def __call__(self, loss: Tensor) -> list[Tensor]:
-        """Return the gradient of each parameter; 0 of a frozen or unused one."""
+        """Return the gradient of each parameter; 0 of a frozen or unused one. See also `add_into`."""
         for parameter in self._parameters.values():
             parameter.grad = None
+        if self._sums is not None:
+            return self._add_gradients(loss, self._sums)
         loss.backward()
         gradients, unused = [], []
         for name, parameter in self._parameters.items():
@@ -36,8 +42,60 @@ class Backward:
                 if parameter.requires_grad and parameter.numel():
                     unused.append(name)
             gradients.append(gradient)
-        self._unused = frozenset(unused) if self._unused is None else self._unused.intersection(unused)
+        self._note_unused(unused)
         return gradients
+
+    def _note_unused(self, unused: list[str]) -> None:
+        self._unused = frozenset(unused) if self._unused is None else self._unused.intersection(unused)
+
+    @property
+    def may_add(self) -> bool:
+        """Whether `add_into` is possible: a user's hook may read the `grad` of other parameters."""
+        return not any(each._post_accumulate_grad_hooks for each in self._parameters.values())
+
+    @property
+    def is_adding(self) -> bool:
+        """Whether a pass returns the sums of the gradients since `begin_sum`."""
+        return self._sums is not None
+
+    @contextmanager
+    def add_into(self, flat: Tensor) -> Iterator[None]:
+        """Let passes sum their gradients in a flat tensor (d,), which need not be initialised, and return its views.
+
+        Each gradient is moved there as soon as it is complete, so that the gradients never exist twice.
+        """
+        self._sums = self._layout.views(flat)
+        try:
+            yield
+        finally:
+            self._sums = None
+
+    def begin_sum(self) -> None:
+        """Let the next pass overwrite the sums of `add_into`."""
+        self._begun.clear()
+
+    def _add_gradients(self, loss: Tensor, sums: Mapping[str, Tensor]) -> list[Tensor]:
+        used = set[str]()
+
+        def move(name: str, parameter: Tensor) -> None:
+            gradient, parameter.grad = parameter.grad, None
+            if gradient is not None:
+                (sums[name].add_ if name in self._begun else sums[name].copy_)(gradient.detach().to_dense())
+                self._begun.add(name)
+                used.add(name)
+
+        trained = {name: each for name, each in self._parameters.items() if each.requires_grad}
+        with ExitStack() as hooks:
+            for name, parameter in trained.items():
+                hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(move, name)))
+            loss.backward()
+        for name, parameter in self._parameters.items():
+            move(name, parameter)  # a function may have set `grad` itself
+            if name not in self._begun:
+                sums[name].zero_()
+                self._begun.add(name)
+        self._note_unused([name for name, each in trained.items() if name not in used and each.numel()])
+        return [sums[name] for name in self._parameters]
 
     def begin_batch(self) -> None:
         """Forget the passes so far."""

@@ -21,6 +21,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from quorate.core.errors import NOT_FINITE, QuorateError
 from quorate.core.global_generators import Drawn, seeded
 from quorate.core.layout import Layout, copy_to_buffer
+from quorate.core.memory import is_large
 from quorate.core.missing_gradients import set_marks
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
@@ -203,11 +204,24 @@ class Gradient:
         Raises:
             TaskError: if the loss is not a finite scalar with a gradient, or the model or loss raises an exception.
         """
-        self.probe(parameters, batch)
+        if not self._probed:
+            return self._compute_first(parameters, batch)
         if not self.stochastic:
-            return self._compute(parameters, batch)
+            return self._compute(parameters, batch)[:2]
         with self.seeded(batch.seed):
-            return self._compute(parameters, batch)
+            return self._compute(parameters, batch)[:2]
+
+    def _compute_first(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
+        """Compute the first gradient, and learn from it what `probe` would need another pass for."""
+        buffers = self._copy_constant_buffers()
+        with self.seeded(batch.seed) as drawn:
+            loss, gradient, unused = self._compute(parameters, batch)
+            self.stochastic = drawn()
+        self._require_unchanged(buffers)
+        if unused:  # the model may write to them
+            self.probe(parameters, batch)
+        self._probed = True
+        return loss, gradient
 
     def descend(self, parameters: Tensor, batch: Batch, lr: float, decay: float = 0.0) -> float:
         """Do one step of plain SGD on one batch, in place, and return the loss.
@@ -244,7 +258,7 @@ class Gradient:
         """
         if self._probed:
             return
-        buffers = {name: buffer.clone() for name, buffer in self.objective.named_buffers()}
+        buffers = self._copy_constant_buffers()
         self.adopt(parameters)
         with self.seeded(batch.seed) as drawn, UndoneWrites(self._trained) as writes:
             _, _, unused = self._pieces_and_unused(parameters, batch)
@@ -255,6 +269,13 @@ class Gradient:
                 " does not train it, but it has `requires_grad`",
                 "call `requires_grad_(False)` on it where the model is made",
             )
+        self._require_unchanged(buffers)
+        self._probed = True
+
+    def _copy_constant_buffers(self) -> dict[str, Tensor]:
+        return {name: each.clone() for name, each in self.objective.named_buffers() if name not in self._buffers}
+
+    def _require_unchanged(self, buffers: Mapping[str, Tensor]) -> None:
         for name, buffer in self.objective.named_buffers():
             if name not in self._buffers and not torch.equal(buffers[name], buffer):
                 raise TaskError(
@@ -262,7 +283,6 @@ class Gradient:
                     " would differ between workers",
                     "change it in every forward pass in training mode, or keep it outside the module",
                 )
-        self._probed = True
 
     def count(self, parameters: Tensor, batch: Batch, *, keep: bool = False) -> list[float]:
         """Return the normaliser of each of `loss_weights.terms` for a batch; see `combine_counts`.
@@ -324,9 +344,19 @@ class Gradient:
             return "distance correlation compares the samples of a batch"
         return "the model draws random numbers" if self.stochastic else self._backward_pass.sequential
 
-    def _compute(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
-        loss, pieces, unused = self._pieces_and_unused(parameters, batch)
-        return loss, set_marks(self.layout, torch.cat(pieces), unused)
+    def _compute(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor, frozenset[str]]:
+        """Return the loss, the gradient (d,), and the names of the parameters without a gradient."""
+        # With float16, a pass is repeated after an overflow, and must not have been added then.
+        if is_large(parameters.nbytes) and self.settings.precision != "float16" and self._backward_pass.may_add:
+            gradient = parameters.new_empty(self.layout.numel)
+            with self._backward_pass.add_into(gradient):
+                loss, pieces, unused = self._pieces_and_unused(parameters, batch)
+            if self.layout.buffers:
+                gradient[-self.layout.buffers :] = torch.cat(pieces[len(self._parameters) :])
+        else:
+            loss, pieces, unused = self._pieces_and_unused(parameters, batch)
+            gradient = torch.cat(pieces)
+        return loss, set_marks(self.layout, gradient, unused), unused
 
     def _pieces_and_unused(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor], frozenset[str]]:
         """Return what `_in_pieces` does, and the names of the parameters without a gradient."""
@@ -385,6 +415,7 @@ class Gradient:
         if whole is not None:
             self.adopt(parameters)  # counting may have changed buffers
         parts, total, gradients, is_neutral = self.divide(batch), 0.0, list[Tensor](), True
+        self._backward_pass.begin_sum()
         for indices, stream in parts:
             share = len(indices) / len(batch.indices) if len(parts) > 1 else 1.0
             x, y = self._take(indices, batch.rand, stream)
@@ -394,7 +425,8 @@ class Gradient:
             except TaskError as error:
                 raise _with_sample(error, x, y, indices) from error.__cause__
             total, is_neutral = total + value * share, is_neutral and (weighting is None or weighting.is_neutral)
-            gradients = [each + new for each, new in zip(gradients, found, strict=True)] if gradients else found
+            is_sum = not gradients or self._backward_pass.is_adding
+            gradients = found if is_sum else [each + new for each, new in zip(gradients, found, strict=True)]
         return total, gradients, is_neutral
 
     def _freeze(self, step: int) -> None:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from quorate.core import registry
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.layout import Layout
+from quorate.core.memory import is_large
 from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
 
@@ -243,6 +244,10 @@ class Update:
         plain, missing = self.optimizer.plain, self._missing(gradient)
         if plain is not None and not state and not self.layout.first_steps:
             lr, decay = plain
+            if decay and not missing and parameters.dim() == 1 and is_large(parameters.nbytes):
+                for piece, change in zip(parameters.split(_PIECE), gradient.split(_PIECE), strict=True):
+                    piece.add_(change.add(piece, alpha=decay), alpha=-lr * factor)
+                return parameters, {}
             decayed = gradient.add(parameters, alpha=decay) if decay else gradient
             for name in missing:
                 decayed[..., self.layout.entries[name]] = 0
@@ -251,16 +256,33 @@ class Update:
             if missing or not is_flat(state) or (parameters.dim() == 1 and len(parameters) > _PIECE):
                 return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
             return parameters, self._step({"": parameters}, {"": gradient}, {"": state}, factor)[""]
-        gradient = gradient.clone() if self.optimizer.clip_norm is not None else gradient
+        clips = self.optimizer.clip_norm is not None
+        one_by_one = clips and self.optimizer.name.lower() in _ELEMENTWISE and is_large(gradient.nbytes)
+        gradient = gradient.clone() if clips and not one_by_one else gradient
         views, gradients = self.layout.views(parameters), self.layout.views(gradient)
         names = {name: state_key(name) for name in views}
         for name in missing.union(self.layout.frozen or ()):
             del views[name]
         if not views:
             return parameters, state
-        after = self._step(views, gradients, {name: branch(state, names[name]) for name in views}, factor)
+        step = self._clip_and_step_each if one_by_one else self._step
+        after = step(views, gradients, {name: branch(state, names[name]) for name in views}, factor)
         kept = {key: branch(state, key) for name, key in names.items() if name not in views and key in state}
         return parameters, {**{names[name]: tree for name, tree in after.items()}, **kept}
+
+    def _clip_and_step_each(
+        self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factor: float
+    ) -> dict[str, Tree]:
+        """Do what `_step` does, with a clipped copy of only one parameter's gradient at a time."""
+        assert self.optimizer.clip_norm is not None
+        norm, after = nn.utils.get_total_norm([gradients[name] for name in views]), dict[str, Tree]()
+        unclipped = Update(self.optimizer.without_clipping, self.layout)
+        for name, view in views.items():
+            parameter = nn.Parameter(view)
+            parameter.grad = gradients[name].clone()
+            nn.utils.clip_grads_with_norm_(parameter, self.optimizer.clip_norm, norm)
+            after |= unclipped._step({name: view}, {name: parameter.grad}, state, factor)
+        return after
 
     def _step_in_pieces(
         self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: Collection[str]

@@ -238,7 +238,9 @@ class ProcessNode(RealRank, Communication):
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         self._step, shared, own = self._recorder.restore(self.rank, shared, own)
-        shared, own = (map_tree(lambda tensor: tensor.to(self.device, copy=True), tree) for tree in (shared, own))
+        is_writable = getattr(self._recorder, "restores_writable", False)
+        shared = map_tree(lambda tensor: tensor.to(self.device, copy=not is_writable), shared)
+        own = map_tree(lambda tensor: tensor.to(self.device, copy=True), own)
         return self._step, shared, own
 
     def at_step(self, step: int) -> None:

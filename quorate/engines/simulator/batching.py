@@ -41,6 +41,9 @@ class Batching:
     exact: bool
     reasons: dict[str, None] = field(default_factory=dict)
     """Why gradients were computed one by one after all; for the run's record."""
+    owners: int | None = None
+    """The number of ranks, if nothing else holds their parameters and optimizer's state: an update that all of them
+    request with the same tensors then works in place. None: each update works on copies."""
 
     def run(self, requests: Sequence[Request]) -> list[Any]:
         """Return one result per request, in order; a `QuorateError` instead where the task failed."""
@@ -73,6 +76,8 @@ class Batching:
     def _run_group(self, kind: str, requests: list[Request]) -> list[Any]:
         if kind == "update":
             update, first = cast(Update, requests[0].function), requests[0].args
+            if len(requests) == self.owners and all(_are_same(first, each.args) for each in requests[1:]):
+                return [update(*first)] * len(requests)
             return _update(update, [request.args[:3] for request in requests], *first[3:])
         if kind == "gradient" and len(requests) > 1:
             try:
@@ -97,6 +102,13 @@ class Batching:
                 reason = f"torch.vmap can't take the model: {(str(error) or type(error).__name__).splitlines()[0]}"
         self.reasons[reason] = None
         return [_run(Request(gradient, args, donate=False)) for args in requests]
+
+
+def _are_same(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
+    """Return whether two updates have the same parameters, gradient and state."""
+    if first[0] is not second[0] or first[1] is not second[1]:
+        return False
+    return first[2] is second[2] or _identity(first[2:3]) == _identity(second[2:3])
 
 
 def _run_once(request: Request, known: dict[tuple[Any, ...], Any]) -> Any:

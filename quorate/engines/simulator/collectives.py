@@ -11,10 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.group_node import named
+from quorate.core.memory import is_large
 from quorate.core.messages import Ragged, described, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
 from quorate.core.node import GatheredMessages
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 RING = 32
 _SEGMENT_BYTES = 1 << 20  # gloo's largest segment
+_PIECE = 1 << 18  # entries that are scaled at once
 
 
 class PendingCollective:
@@ -152,7 +155,8 @@ class CollectiveScheduler:
     def _complete(self, collective: PendingCollective) -> None:
         futures = [future for future in collective.futures if future is not None]
         if collective.method == "all_reduce":
-            total = ring_sum(collective.inputs, [future.arguments for future in futures])
+            scales = [future.arguments for future in futures]
+            total = collective.inputs[0] if scales == [1] else ring_sum(collective.inputs, scales)
             for rank, future in zip(self._ranks, futures, strict=True):
                 own = self._checker.received(rank, "all_reduce", (total,))[0] if self._checker else total
                 self._loop.complete(future, own)
@@ -216,6 +220,8 @@ def ring_sum(tensors: Sequence[Tensor], scales: Sequence[float] | None = None) -
         scales = [1] * size
     if size > RING:
         return _sum_in_rank_order(tensors, scales)
+    if size > 1 and is_large(tensors[0].nbytes):
+        return _ring_sum_in_pieces(tensors, scales)
     tensors = [tensor if scale == 1 else tensor * scale for tensor, scale in zip(tensors, scales, strict=True)]
     if size <= 2:
         return tensors[0].clone() if size == 1 else tensors[0] + tensors[1]
@@ -227,6 +233,21 @@ def ring_sum(tensors: Sequence[Tensor], scales: Sequence[float] | None = None) -
         part = total[place].copy_(flat[chunk - 1][place])
         for back in range(2, size + 1):
             part += flat[(chunk - back) % size][place]
+    return total.view(tensors[0].shape)
+
+
+def _ring_sum_in_pieces(tensors: Sequence[Tensor], scales: Sequence[float]) -> Tensor:
+    """Return the same sum without a scaled copy of each tensor."""
+    flat, size = [tensor.reshape(-1) for tensor in tensors], len(tensors)
+    length, total = chunk_length(flat[0].numel(), flat[0].element_size(), size), torch.empty_like(flat[0])
+    for chunk in range(size):
+        end = min((chunk + 1) * length, len(total))
+        for first in range(chunk * length, end, _PIECE):
+            place = slice(first, min(first + _PIECE, end))
+            for back in range(1, size + 1):
+                rank = (chunk - back) % size
+                term = flat[rank][place] if scales[rank] == 1 else flat[rank][place] * scales[rank]
+                (total[place].copy_ if back == 1 else total[place].add_)(term)
     return total.view(tensors[0].shape)
 
 

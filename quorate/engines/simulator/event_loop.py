@@ -6,7 +6,6 @@ order of scheduling), so a run is repeatable to the bit.
 
 from __future__ import annotations
 
-import gc
 import heapq
 import sys
 import warnings
@@ -17,6 +16,7 @@ from math import inf
 from types import CodeType
 from typing import Any, Generic, TypeVar
 
+from quorate.core.memory import collecting_less_garbage as collecting_less_garbage
 from quorate.engines.simulator.network import Network
 
 T = TypeVar("T")
@@ -124,25 +124,6 @@ def suspended_at(coroutine: Coroutine[Any, Any, Any]) -> str:
         inner = inner.cr_await
     frame = inner.cr_frame
     return "its end" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
-
-
-@contextmanager
-def collecting_less_garbage(new_objects: int = 100_000) -> Iterator[None]:
-    """Run the garbage collector less often.
-
-    A simulation makes very many objects, but hardly any reference cycles: at Python's own pace, the search for them
-    takes an eighth of the time with federations, and half of it with thousands of coroutines. Existing objects are not
-    frozen, because `gc.unfreeze` would also release those that the caller has frozen.
-
-    Args:
-        new_objects: the number of new objects after which the youngest generation is searched.
-    """
-    thresholds = gc.get_threshold()
-    gc.set_threshold(new_objects, 50, 100)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*thresholds)
 
 
 @contextmanager

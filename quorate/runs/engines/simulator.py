@@ -84,14 +84,17 @@ class Simulator(Engine):
             from quorate.runs.returned_model import model_at_step
 
             model = model_at_step(recipe.program, training, exchange_of(recipe, size, training, run.facts))
+        initial = run.offload_initial()
         saved = checkpoint.latest(run.where / "checkpoints", 1)
-        record = run.recorder(range(size), size, trace, saved, model=model)
+        record = run.recorder(range(size), size, trace, saved, model=model, initial=initial)
         recorder: Recorder = record
         if schedule.changes_members:
             from quorate.runs.elastic_simulation import MembershipRecorder
 
             recorder = MembershipRecorder(record, run.where, size, run.log)
         with run.recorded(record, range(size), recorder) as records:
+            if initial is not None and records.recorder is record:  # an observer may keep what the ranks commit
+                batching.owners = size
             records.train(
                 lambda program: play(
                     recipe, size, training, program=program, recorder=records.recorder, trace=trace, batching=batching

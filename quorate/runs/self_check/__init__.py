@@ -19,6 +19,7 @@ from torch import Tensor
 from quorate.core import units
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.log import Problem
+from quorate.core.memory import is_large
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.runs.self_check.paths import Path, list_paths, step_once
@@ -35,6 +36,7 @@ AT_CLIENTS = (
     " own samples before it joins"
 )
 _SAMPLES = 8
+_SEQUENCES = 2  # of tokens, if no path divides the batch: each holds many targets, and a pass over it is expensive
 _LEAST, _ROUNDINGS = 1e-4, 5  # a relative difference above the first may be so many times what rounding errors cause
 _COPIES = 8  # of a divided model's parameters, that the whole model and the simulation of its parts hold together
 _INSTEAD = {
@@ -181,9 +183,13 @@ def _make_trial(recipe: Recipe, size: int, training: Training, among: Tensor | N
     if plan.divided:
         _require_room(training, count)
         training = Training(training.task, iid, 1, training.rand)
-    samples = select_samples(training.train, among, count, training.rand)
     is_split = parts > 1 or (setup is not None and setup.trainers * setup.parts > 1)
     is_private = recipe.privacy.example_clip_norm is not None
+    if training.task.tokens and size == 1 and not (is_split or is_private):
+        count = min(count, _SEQUENCES)
+    samples = select_samples(training.train, among, count, training.rand)
+    if is_large(training.initial().nbytes):
+        training.gradient.adopt(training.initial())  # frees the module's own copy
     return Trial(training, samples, settings.get("optimizer"), is_private=is_private, is_split=is_split)
 
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.layout import Layout
+from quorate.core.memory import is_large, release_freed_memory
 from quorate.runs.self_check import hidden_state
 from quorate.runs.self_check.isolation import IndependentSamples, isolate
 from quorate.runs.self_check.steps import PlainStep, project
@@ -80,6 +81,8 @@ class Trial:
         Args:
             unpacked: A model that packs texts computes each one by itself.
         """
+        if is_large(self.training.initial().nbytes):
+            release_freed_memory()  # the tensors of the pass before
         with isolate(self._objective, seed, self._state), self.mode, torch.enable_grad():
             self._objective.resume_training()
             if unpacked and hasattr(self.model, "forward_plain"):
