@@ -28,6 +28,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from quorate.cli.commands import main
 from quorate.core.prng import Rand
 from quorate.runs.engines import processes
+from quorate.tasks.language.frozen_weights import FrozenWeight
 from tests.copies import copying
 
 DEVICE = torch.device("cuda", 0)
@@ -73,7 +74,7 @@ class CudaTensor(Tensor):
         if kwargs.get("device") is not None:
             kwargs["device"] = "cpu" if device.type == "cuda" else device
         with _plain(), _drawing(kwargs.get("generator")):
-            if name == "__deepcopy__":
+            if name == "__deepcopy__" and not isinstance(args[0], FrozenWeight):
                 copy = args[1][id(args[0])] = _as_parameter(args[0].detach().clone(), args[0])
                 return copy
             result = args[0].clone() if name == "cpu" else func(*args, **kwargs)
@@ -87,8 +88,14 @@ _PROPERTIES = {
 }
 
 
+class CudaFrozenWeight(CudaTensor, FrozenWeight):
+    """A frozen weight of the GPU, whose encoded numbers stay where they are."""
+
+
 def on_gpu(value: Any) -> Any:
     """Return a tensor as one of the GPU, without a copy; anything else as it is."""
+    if type(value) is FrozenWeight:
+        value.__class__ = CudaFrozenWeight
     return value.as_subclass(CudaTensor) if type(value) is Tensor else value
 
 
@@ -150,6 +157,9 @@ def _moved(self: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         moves = own.type != device.type or copy
         if not moves and dtype in (None, self.dtype):
             return self
+        if isinstance(self, FrozenWeight) and device.type != "meta":
+            found = _to(self, "cpu", dtype or self.dtype, copy=True)
+            return on_gpu(found) if device.type == "cuda" else found
         where = "cpu" if device.type == "cuda" else device
         found = _to(self, where, dtype or self.dtype, copy=True).as_subclass(Tensor)
     return on_gpu(found) if device.type == "cuda" else found
@@ -160,7 +170,8 @@ def _moved_module(self: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
     _module_to(self, *args, **kwargs)
     device = torch._C._nn._parse_to(*args, **kwargs)[0]  # type: ignore[attr-defined]
     for parameter in self.parameters() if device is not None else ():
-        parameter.__class__ = CudaTensor if device.type == "cuda" else nn.Parameter
+        kinds = (CudaFrozenWeight, FrozenWeight) if isinstance(parameter, FrozenWeight) else (CudaTensor, nn.Parameter)
+        parameter.__class__ = kinds[device.type != "cuda"]
         parameter._is_param = True  # type: ignore[attr-defined]
     return self
 

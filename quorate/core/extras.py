@@ -16,6 +16,7 @@ NAME = "quorate-ml"
 """The distribution's name. It is not on PyPI, so a command must never install it by this name alone."""
 
 EXTRAS = {
+    "bitsandbytes": "quantization",
     "cryptography": "federation",
     "dp_accounting": "differential-privacy",
     "flwr": "flower",

@@ -32,6 +32,7 @@ from quorate.tasks.language.formats import Format, Selection
 from quorate.tasks.language.model import Gpt
 from quorate.tasks.language.packing import AT_ONCE, pack
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
+from quorate.tasks.language.quantization import Quantization, require_library
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.language.tokens import Bytes, Pretrained, Tokens
 from quorate.tasks.models.pretrained import tokenizer
@@ -67,6 +68,7 @@ def language_model(
     heads: int = 4,
     dropout: float = 0.0,
     lora: Lora | None = None,
+    quantize: Annotated[Quantization, ADDED] = "none",
 ) -> Task:
     """Predict the next token of texts; of chats, the answers; after prompts, their completions.
 
@@ -97,6 +99,8 @@ def language_model(
         lora: `[task.lora]` trains only adapters of a pretrained model, of the rank `r` (8), times `alpha` (16) / `r`,
             with `dropout` (0) of their inputs, in the layers that `targets` names, such as ["q_proj"]; by default, in
             those that `peft` chooses. With `a = "frozen"`, all workers keep the same random A, and train B.
+        quantize: the format of the frozen weights under `[task.lora]`. "none": the dtype of the checkpoint; "nf4":
+            linear layers in 4 bits (QLoRA), which needs the extra `quantization`. Both compute in float32.
 
     Returns:
         A task with x (n, length + 1), int64, and y (n, length); see `quorate.tasks.language.packing`. Its model returns
@@ -107,12 +111,19 @@ def language_model(
         DataError: if there are no texts.
     """
     _require_sizes(length, layers, width, heads, dropout)
+    if quantize != "none":
+        if lora is None:
+            raise RecipeError(
+                f'quantize = "{quantize}" is for frozen weights, but without adapters all weights are trained',
+                "add [task.lora] to a pretrained model, or leave out `quantize`",
+            )
+        require_library()
     if model == "gpt":
         if lora is not None:
             raise RecipeError("adapters are for pretrained models", 'model = "distilbert/distilgpt2", for example')
         build: Callable[[], nn.Module] = partial(Gpt, layers, width, heads, length, dropout)
     else:
-        build = partial(PretrainedModel, model, length, lora)
+        build = partial(PretrainedModel, model, length, lora, quantize=quantize)
     tokens = load_tokens(model)
     corpus, remarks = Corpus(tokens.size), Remarks()
 

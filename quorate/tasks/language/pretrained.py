@@ -22,6 +22,7 @@ from torch.nn import functional
 from quorate.core import extras
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.registry import short
+from quorate.tasks.language.frozen_weights import FrozenWeight, keep_as_stored
 from quorate.tasks.language.generation_config import describe_unused
 from quorate.tasks.language.generation_paths import (
     GenerationPath,
@@ -42,12 +43,17 @@ from quorate.tasks.language.pretrained_blocks import (
     load_whole,
 )
 from quorate.tasks.language.pretrained_units import Indivisible, PretrainedUnits, measure_units
+from quorate.tasks.language.quantization import Quantization, quantize_layers
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.pretrained import loading, tokenizer
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
+_QUANTIZED = (
+    "the adapters were trained on quantised weights; for the same outputs, load the base model with"
+    ' BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
+)
 
 
 class Lora(BaseModel):
@@ -78,16 +84,23 @@ class PretrainedModel(LanguageModel):
         name: on a model hub, or a folder.
         length: tokens of a sequence, which it has to see at once.
         held: what is needed of it; None: all.
+        quantize: the format of the frozen linear layers, if it has adapters.
 
     Raises:
         RecipeError: if it can't be loaded.
     """
 
-    def __init__(self, name: str, length: int, lora: Lora | None, held: Held | None = None) -> None:
+    def __init__(
+        self, name: str, length: int, lora: Lora | None, held: Held | None = None, quantize: Quantization = "none"
+    ) -> None:
         with loading(name) as transformers:
-            model, checkpoint = (
-                load_whole(transformers, name) if held is None else (load(transformers, name, held), None)
-            )
+            if held is None:
+                model, checkpoint = load_whole(transformers, name)
+            else:
+                model, checkpoint = load(transformers, name, held, as_stored=lora is not None), None
+        if quantize != "none":
+            quantize_layers(model, name)
+        model = model.float() if lora is None else keep_as_stored(model)
         if checkpoint is not None and lora is None:  # with `lora`, a run of version 0.3 may still generate
             _refuse_adapters(name, checkpoint)
         config = model.config.get_text_config()
@@ -109,7 +122,7 @@ class PretrainedModel(LanguageModel):
                 model.requires_grad_(False)  # all layers with adapters are on other machines
         self.generation_config, self.keeps_prompt = generation_config, True
         self.rope_switch = find_rope_switch(config)
-        self._name, self._length = name, length
+        self._name, self._length, self._is_quantized = name, length, quantize != "none"
 
     @cached_property
     def _path(self) -> TrainingPath:
@@ -209,7 +222,10 @@ class PretrainedModel(LanguageModel):
 
     def save_pretrained(self, folder: str | Path) -> None:
         """Write the adapters, or the whole model in the dtype of its base, and the tokenizer."""
-        if self._has_adapters or self._checkpoint is None:
+        if self._has_adapters:
+            state = {name: each for name, each in self.model.state_dict().items() if not isinstance(each, FrozenWeight)}
+            self.model.save_pretrained(str(folder), state_dict=state)
+        elif self._checkpoint is None:
             self.model.save_pretrained(str(folder))
         else:
             with _cast(self.model, self._checkpoint.dtypes), self._with_all_ends():
@@ -218,7 +234,9 @@ class PretrainedModel(LanguageModel):
 
     @property
     def export_note(self) -> str | None:
-        """A sentence that says that `save_pretrained` rounds the trained weights; None if it doesn't."""
+        """A sentence that says that `save_pretrained` rounds the weights, or how to load them; None if all is plain."""
+        if self._is_quantized:
+            return _QUANTIZED
         dtypes = () if self._has_adapters or self._checkpoint is None else self._checkpoint.dtypes.values()
         if halves := {torch.bfloat16, torch.float16}.intersection(dtypes):
             name = str(min(halves, key=str)).removeprefix("torch.")

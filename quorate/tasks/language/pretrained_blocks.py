@@ -204,7 +204,7 @@ class Checkpoint(NamedTuple):
 
 
 def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
-    """Return a causal model in float32, and what its files hold."""
+    """Return a causal model in the dtype of its checkpoint, and what its files hold."""
     model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
     adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
     has_encoder = not adapted and getattr(
@@ -212,18 +212,20 @@ def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     )
     dtypes = {key: each.dtype for key, each in model.state_dict().items()}
     missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
-    return model.float(), Checkpoint(dtypes, missing, has_encoder, adapted)
+    return model, Checkpoint(dtypes, missing, has_encoder, adapted)
 
 
-def load(transformers: Any, name: str, held: Held | None) -> Any:
+def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = False) -> Any:
     """Return a causal model in float32.
 
     Args:
         name: on a model hub, or a folder.
         held: what is needed of it: the rest is never read. None: all.
+        as_stored: whether it keeps the dtype of its checkpoint instead.
     """
     if held is None:
-        return load_whole(transformers, name)[0]
+        model = load_whole(transformers, name)[0]
+        return model if as_stored else model.float()
     config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
     with torch.device("meta"):
         whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
@@ -246,7 +248,9 @@ def load(transformers: Any, name: str, held: Held | None) -> Any:
     device = property(lambda model: next((each.device for each in model.parameters()), torch.device("cpu")))
     kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__, "device": device})
     try:
-        return kind.from_pretrained(name, config=config, dtype=torch.float32, **options_of(name))
+        return kind.from_pretrained(
+            name, config=config, dtype="auto" if as_stored else torch.float32, **options_of(name)
+        )
     except AttributeError as error:  # its code reaches into a layer that is absent
         raise RecipeError(
             f"`{whole.__name__}` needs all of its layers on one machine, so it can't be divided"

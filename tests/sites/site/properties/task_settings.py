@@ -215,6 +215,7 @@ TASKS = {
             "heads": one(1, 2),
             "dropout": one(None, 0.1),
             "lora": _lora,
+            "quantize": one(None, rare=("nf4",)),
         },
     ),
     "adult": Kind(

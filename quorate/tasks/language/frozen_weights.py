@@ -1,0 +1,238 @@
+"""Frozen weights that stay in memory as they are stored, and are converted to float32 only while they are used.
+
+A `FrozenWeight` is a float32 tensor for all code that uses it, so that any architecture, `peft` and `torch.vmap` work
+with it unchanged. Its views are not converted either. Autograd therefore saves the stored weight for the backward pass,
+and at any time only the weight of one layer exists in float32. The conversion from bfloat16 and float16 is exact, so
+results have the bits of a model that was converted as a whole.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+_aten = torch.ops.aten
+_VIEWS = frozenset(
+    getattr(_aten, name)
+    for name in (
+        *("t", "transpose", "permute", "view", "_unsafe_view", "expand", "squeeze", "unsqueeze"),
+        *("select", "slice", "split", "split_with_sizes", "unbind"),
+    )
+)
+
+
+class Encoded(Protocol):
+    """The numbers of a weight in a compact form, which is never written to."""
+
+    @property
+    def tensor(self) -> Tensor:
+        """The tensor that holds most of the bytes."""
+
+    @property
+    def nbytes(self) -> int:
+        """The number of all bytes."""
+
+    def decode(self, begin: int, end: int) -> Tensor:
+        """Return a range of the numbers in float32, (end - begin,)."""
+
+    def to(self, device: torch.device) -> Encoded:
+        """Return the same numbers on a device."""
+
+
+@dataclass(frozen=True)
+class Stored:
+    """Numbers (n,) in the dtype of their checkpoint; see `Encoded`."""
+
+    tensor: Tensor
+
+    @property
+    def nbytes(self) -> int:
+        return self.tensor.nbytes
+
+    def decode(self, begin: int, end: int) -> Tensor:
+        return self.tensor[begin:end].float()
+
+    def to(self, device: torch.device) -> Stored:
+        return Stored(self.tensor.to(device))
+
+
+@dataclass
+class _Memory:
+    """What a weight and its views share.
+
+    Args:
+        size: The number of entries of the whole weight.
+        is_written: Whether the weight was written to, so that `encoded` is a float32 tensor of its own.
+    """
+
+    encoded: Encoded
+    size: int
+    is_written: bool = False
+
+    def copy_to(self, device: torch.device) -> _Memory:
+        """Return an independent copy, which shares the bytes until one of the two is written to."""
+        encoded = Stored(self.encoded.tensor.clone()) if self.is_written else self.encoded
+        return _Memory(encoded if device == encoded.tensor.device else encoded.to(device), self.size, self.is_written)
+
+    def make_writable(self) -> None:
+        """Convert the weight for good. RWKV, for example, rescales its weights in evaluation mode."""
+        if not self.is_written:
+            self.encoded, self.is_written = Stored(self.encoded.decode(0, self.size).clone()), True
+
+
+class FrozenWeight(Tensor):
+    """A tensor whose values are decoded for each operation; see `wrap_encoded`."""
+
+    _memory: _Memory
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def __new__(
+        cls: Any, memory: _Memory, shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype
+    ) -> FrozenWeight:
+        """Return a view of some memory."""
+        device = memory.encoded.tensor.device
+        made: FrozenWeight = Tensor._make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
+        made._memory = memory
+        return made
+
+    def decode(self) -> Tensor:
+        """Return the values as an ordinary tensor with the same strides."""
+        begin = int(self.storage_offset())
+        extent = 1 + sum((size - 1) * stride for size, stride in zip(self.shape, self.stride(), strict=True))
+        flat = self._memory.encoded.decode(begin, begin + (extent if self.numel() else 0))
+        return flat.to(self.dtype).as_strided(self.shape, self.stride())
+
+    @property
+    def nbytes(self) -> int:  # type: ignore[override]
+        """The bytes that it takes in memory."""
+        return self._memory.encoded.nbytes * self.numel() // self._memory.size
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Return the storage of the encoded numbers, by which views of one weight are recognised."""
+        return self._memory.encoded.tensor.untyped_storage()
+
+    @property
+    def data(self) -> Tensor:
+        """The same tensor. `Module.to` assigns the moved weight to it."""
+        return self.detach()
+
+    @data.setter
+    def data(self, value: Tensor) -> None:
+        if not isinstance(value, FrozenWeight):
+            memory = _Memory(Stored(value.detach().flatten()), value.numel(), is_written=True)
+            value = FrozenWeight(memory, value.shape, _make_meta(value.shape).stride(), 0, value.dtype)
+        Tensor.data.__set__(self, value)  # type: ignore[attr-defined]
+        self._memory = value._memory
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        """Return a copy that takes no memory."""
+        found = self._view(self, self._memory.copy_to(self.device))
+        vars(found).update({key: copy.deepcopy(each, memo) for key, each in vars(self).items() if key != "_memory"})
+        return found
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Pickle the encoded numbers."""
+        return FrozenWeight, (self._memory, self.shape, self.stride(), self.storage_offset(), self.dtype), vars(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore the attributes, such as the mark of a parameter."""
+        vars(self).update(state)
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        """Describe the weight without decoding it."""
+        return f"FrozenWeight(shape={tuple(self.shape)}, nbytes={self.nbytes})"
+
+    def _view(self, like: Tensor, memory: _Memory | None = None, dtype: torch.dtype | None = None) -> FrozenWeight:
+        """Return a view with the shape, strides and offset of another tensor."""
+        place = like.shape, like.stride(), int(like.storage_offset())
+        if torch.is_inference_mode_enabled() == self.is_inference():
+            return FrozenWeight(memory or self._memory, *place, dtype or self.dtype)
+        with torch.inference_mode(self.is_inference()):  # a view is of the same kind as its base
+            return FrozenWeight(memory or self._memory, *place, dtype or self.dtype)
+
+    def _convert(self, dtype: torch.dtype | None = None, device: torch.device | None = None, **_: Any) -> Tensor | None:
+        """Return a copy for `Module.to` or autocast that is still encoded; None if it has to be decoded."""
+        dtype, device = dtype or self.dtype, device or self.device
+        if device.type == "meta":
+            return _make_meta(self.shape).to(dtype)
+        if self.dtype == torch.float32 and dtype.is_floating_point and not self._memory.is_written:
+            return self._view(self, self._memory.copy_to(device), dtype)
+        return None
+
+    def _select_rows(self, indices: Tensor) -> Tensor | None:
+        """Return the output of an embedding, for which only the selected rows are converted; None if all have to be."""
+        encoded = self._memory.encoded
+        if not isinstance(encoded, Stored):
+            return None
+        rows = encoded.tensor[self.storage_offset() :].as_strided(self.shape, self.stride())
+        return torch.embedding(rows, indices).to(self.dtype)
+
+    @classmethod
+    def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Keep views and copies encoded, and compute all else with decoded weights."""
+        kwargs, first, kind = kwargs or {}, args[0] if args else None, function.overloadpacket
+        if isinstance(first, FrozenWeight):
+            if kind in (_aten.detach, _aten.alias):
+                return first._view(first)
+            if kind in _VIEWS and function is not _aten.view.dtype:
+                like = _make_meta([first._memory.size]).as_strided(first.shape, first.stride(), first.storage_offset())
+                return tree_map_only(Tensor, first._view, function(like, *args[1:], **kwargs))
+            if kind is _aten._to_copy and (found := first._convert(**kwargs)) is not None:
+                return found
+            if kind is _aten.embedding and (found := first._select_rows(args[1])) is not None:
+                return found
+        written = _list_written(function, args, kwargs) if function._schema.is_mutable else []
+        for each in written:
+            each._memory.make_writable()
+        decoded, named = tree_map_only(FrozenWeight, FrozenWeight.decode, (args, kwargs))
+        found = function(*decoded, **named)
+        return written[0] if written and isinstance(found, Tensor) else found
+
+
+def _make_meta(shape: Sequence[int]) -> Tensor:
+    return torch.empty(shape, device="meta")
+
+
+def _list_written(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[FrozenWeight]:
+    """Return the frozen weights to which an operation writes."""
+    declared = function._schema.arguments
+    given = dict(zip((each.name for each in declared), args, strict=False)) | kwargs
+    targets = [given.get(each.name) for each in declared if each.alias_info is not None and each.alias_info.is_write]
+    return [each for each in tree_leaves(targets) if isinstance(each, FrozenWeight)]
+
+
+def wrap_encoded(encoded: Encoded, shape: Sequence[int]) -> FrozenWeight:
+    """Return a contiguous float32 tensor of encoded numbers."""
+    like = _make_meta(shape)
+    return FrozenWeight(_Memory(encoded, like.numel()), shape, like.stride(), 0, torch.float32)
+
+
+def keep_as_stored(model: nn.Module) -> nn.Module:
+    """Let a model that is not trained compute in float32, in place; its matrices in half precision are not copied."""
+    wrapped = dict[int, tuple[Tensor, nn.Parameter]]()  # tied weights stay tied
+    for module in model.modules():
+        for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if each.dtype in (torch.bfloat16, torch.float16) and each.dim() > 1 and each.numel():
+                if id(each) not in wrapped:
+                    weight = wrap_encoded(Stored(each.detach().flatten()), each.shape)
+                    wrapped[id(each)] = each, nn.Parameter(weight, requires_grad=False)
+                setattr(module, name, wrapped[id(each)][1])
+    return model.float()
+
+
+def decode_weights(model: nn.Module) -> None:
+    """Replace a model's frozen weights by ordinary parameters, in place, as exporters need them."""
+    decoded = dict[int, tuple[Tensor, nn.Parameter]]()
+    for module in model.modules():
+        for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if isinstance(each, FrozenWeight):
+                if id(each) not in decoded:
+                    decoded[id(each)] = each, nn.Parameter(each.decode(), requires_grad=False)
+                setattr(module, name, decoded[id(each)][1])
