@@ -89,12 +89,21 @@ class TrainingSettings(_Settings):
             not finite, it is computed again with half the factor, so that no step is skipped.
         objective: what all workers minimise together. "samples": the mean loss of all samples, so that a worker with
             more of them counts more; "workers": the mean of the workers' losses, each of its own samples.
+        checkpoint_activations: the modules that keep only their inputs and are computed again in the backward pass, to
+            save memory. true: the model's blocks; or a list of names of modules or classes, or of patterns such as
+            "encoder.layers.*". The gradients are the same.
     """
 
     accumulate: int = Field(default=1, ge=1)
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     loss_scale: float = Field(default=1024.0, gt=0)
     objective: Literal["samples", "workers"] = "samples"
+    checkpoint_activations: bool | tuple[str, ...] = False
+
+    @model_serializer(mode="wrap")
+    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out later settings unless they are set: the hashes of stored recipes don't include them."""
+        return {key: value for key, value in serialize(self).items() if key != "checkpoint_activations" or value}
 
 
 class BufferSettings(_Settings):

@@ -305,6 +305,7 @@ def _require_divisible(training: Training) -> None:
         (task.unfreeze, "[unfreeze]", "leave it out"),
         (task.buffers.name != "average", f"[buffers] `{task.buffers.name}`", 'name = "average"'),
         (task.training.accumulate > 1, "[training] `accumulate`", "micro_batches = 8 in [program]"),
+        (task.training.checkpoint_activations, "[training] `checkpoint_activations`", "leave it out"),
         (task.training.precision != "float32", "[training] `precision`", 'precision = "float32"'),
     )
     for given, what, instead in refused:

@@ -29,6 +29,7 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training import call_mode, frozen_state, reductions
+from quorate.training.activation_checkpointing import ActivationCheckpoints
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import DistanceCorrelationLoss
@@ -188,6 +189,9 @@ class Gradient:
         self._trained = {name: cast(nn.Parameter, named[name]) for name, _, _ in layout.places[:trained]}
         self._backward_pass = Backward(layout, self._trained)
         self._frozen = FrozenSamples(frozen_parameters(objective, {name for name, _, _ in layout.places}))
+        changing = [name.removeprefix("model.") for name in self._buffers]
+        self.checkpoints = ActivationCheckpoints(objective.model, self.settings.checkpoint_activations, changing)
+        """The modules whose activations are computed again in the backward pass."""
         self.loss_weights = LossWeights(
             objective.loss, partial(_observe, objective, self._buffers, self.settings), data
         )
@@ -338,6 +342,8 @@ class Gradient:
             return "gradients are accumulated"
         if self.settings.precision != "float32":
             return "the precision is mixed"
+        if self.checkpoints.modules:
+            return "activations are checkpointed"
         if self.layout.first_steps:
             return "layers are unfrozen at a later step"
         if self.objective.no_peek is not None:
@@ -474,7 +480,7 @@ class Gradient:
     def _scaled(
         self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
     ) -> tuple[float, list[Tensor]]:
-        with report_failure():
+        with report_failure(), self.checkpoints.apply(weighting is not None):
             loss = self._loss(x, y, weighting)
         value = require_scalar(loss).item()
         require_finite(value)
@@ -490,6 +496,7 @@ class Gradient:
             gradients = self._backward_pass(loss)
         except Exception as error:
             raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
+        self.checkpoints.verify()
         flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]
         return value, [gradient / scale for gradient in flat] if scale != 1 else flat
 

@@ -385,6 +385,8 @@ def require_separable(training: Training, first: Sequence[str], traced: bool = F
     gradient = training.gradient
     if gradient.settings.precision != "float32" or gradient.settings.accumulate > 1:
         raise RecipeError("split learning has no mixed precision and no accumulation", "leave out [training]")
+    if gradient.settings.checkpoint_activations:
+        raise RecipeError("split learning has no activation checkpointing", "leave out `checkpoint_activations`")
     layers = [{id(each) for each in layer.parameters()} for layer in gradient.objective.model.children()]
     if not traced and sum(map(len, layers)) != len(set().union(*layers)):
         raise RecipeError("two layers of the model share parameters, which split learning does not support")

@@ -218,6 +218,8 @@ class Recipe:
             return replace(task, unfreeze=unfreeze, distance_correlation=leaking)
         if self.gradients.objective != TrainingSettings().objective:
             raise RecipeError(f"`objective` is for models that all workers hold, not for {task.called}", "leave it out")
+        if self.gradients.checkpoint_activations:
+            raise RecipeError(f"`checkpoint_activations` is for layers, and {task.called} has none", "leave it out")
         if self.distance_correlation.weights:
             raise RecipeError(f"[distance_correlation] is for layers, and {task.called} has none", "leave it out")
         return task
