@@ -28,7 +28,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from quorate.cli.commands import main
 from quorate.core.prng import Rand
 from quorate.runs.engines import processes
-from quorate.tasks.language.frozen_weights import FrozenWeight
+from quorate.tasks.models.frozen_weights import FrozenWeight
 from tests.copies import copying
 
 DEVICE = torch.device("cuda", 0)

@@ -34,7 +34,7 @@ from quorate.runs.recipe.builders import VALIDATION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task, class_dimension, logits
 from quorate.tasks.data.absent import without_data
-from quorate.tasks.language.frozen_weights import decode_weights
+from quorate.tasks.models.frozen_weights import decode_weights
 from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.gradient import Objective
 from quorate.training.measurement import LOSS, measure_pieces

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from quorate.core import extras
 from quorate.core.errors import RecipeError
-from quorate.tasks.language.frozen_weights import wrap_encoded
+from quorate.tasks.models.frozen_weights import wrap_encoded
 
 Quantization = Literal["none", "nf4"]
 
@@ -34,7 +34,7 @@ _AT_ONCE = 1 << 18  # numbers that are quantised at once, a multiple of `_BLOCK`
 
 @dataclass(frozen=True)
 class NormalFloat4:
-    """Numbers in the 4-bit NormalFloat format; see `quorate.tasks.language.frozen_weights.Encoded`.
+    """Numbers in the 4-bit NormalFloat format; see `quorate.tasks.models.frozen_weights.Encoded`.
 
     Args:
         tensor: (n / 2,), uint8, with two numbers in each byte; n is a multiple of the block size.

@@ -3,7 +3,7 @@ python - <<'END'
 import bitsandbytes
 import torch
 
-from quorate.tasks.language.frozen_weights import wrap_encoded
+from quorate.tasks.models.frozen_weights import wrap_encoded
 from quorate.tasks.language.quantization import NormalFloat4
 
 # The job of the extra `pretrained` tests `transformers` and `peft`.

@@ -7,9 +7,9 @@ import quorate
 from quorate.core.errors import RecipeError
 from quorate.runs import final_model
 from quorate.serving.language import model as served
-from quorate.tasks.language.frozen_weights import FrozenWeight
 from quorate.tasks.language.rows import Cache, Held, Part
 from quorate.tasks.language_model import language_model
+from quorate.tasks.models.frozen_weights import FrozenWeight
 from tests import emulated_gpu
 from tests.tasks.language.models import tiny
 

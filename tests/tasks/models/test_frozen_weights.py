@@ -9,7 +9,7 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import grad, vmap
 
-from quorate.tasks.language.frozen_weights import FrozenWeight, decode_weights, keep_as_stored
+from quorate.tasks.models.frozen_weights import FrozenWeight, decode_weights, keep_as_stored
 
 
 class Network(nn.Module):
