@@ -28,7 +28,7 @@ def check_examples(training: Training, settings: PrivacySettings, batch: int | s
     if settings.example_clip_norm is None:
         return
     check_model(training.gradient.objective.model)
-    if training.gradient.checkpoints.modules:
+    if training.gradient.checkpoints is not None:
         raise RecipeError(
             "`example_clip_norm` takes each example's gradient by `torch.vmap`, which can't checkpoint activations",
             "leave out `checkpoint_activations` in [training]: DP-SGD takes few examples at once where they are large",

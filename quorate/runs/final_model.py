@@ -34,7 +34,6 @@ from quorate.runs.recipe.builders import VALIDATION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task, class_dimension, logits
 from quorate.tasks.data.absent import without_data
-from quorate.tasks.models.frozen_weights import decode_weights
 from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.gradient import Objective
 from quorate.training.measurement import LOSS, measure_pieces
@@ -436,6 +435,8 @@ class _Logits(nn.Module):
 
 def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any], Any]:
     """Return a copy of the model, its arguments for two samples, and which of their dimensions may differ."""
+    from quorate.tasks.models.frozen_weights import decode_weights
+
     copied = copy.deepcopy(final.module)
     decode_weights(copied)
     for parameter in copied.parameters():

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -32,19 +32,18 @@ class ActivationCheckpoints:
 
     Args:
         model: The model.
-        chosen: True for its blocks; names of modules, patterns of names, or names of classes; False for no module.
+        chosen: True for its blocks; names of modules, patterns of names, or names of classes.
         changing: The names of the buffers and frozen parameters that a forward pass changes.
 
     Raises:
         RecipeError: If no module is found, or one of them would change its state twice in a step.
     """
 
-    def __init__(self, model: nn.Module, chosen: bool | Sequence[str], changing: Collection[str] = ()) -> None:
-        self.modules = {} if not chosen else _find_blocks(model) if chosen is True else _find_named(model, chosen)
+    def __init__(self, model: nn.Module, chosen: Literal[True] | Sequence[str], changing: Collection[str] = ()) -> None:
+        self.modules = _find_blocks(model) if chosen is True else _find_named(model, chosen)
         self._verified = set[bool]()
         self._differing: str | None = None
-        if self.modules:
-            _require_stateless(model, self.modules, changing)
+        _require_stateless(model, self.modules, changing)
 
     @contextmanager
     def apply(self, is_weighted: bool = False, *, verify: bool = True) -> Iterator[None]:

@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -29,13 +29,15 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training import call_mode, frozen_state, reductions
-from quorate.training.activation_checkpointing import ActivationCheckpoints
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
 from quorate.training.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
 from quorate.training.model_size import SMALLER, limit_parameters
+
+if TYPE_CHECKING:
+    from quorate.training.activation_checkpointing import ActivationCheckpoints
 
 _TRIAL = 32  # samples of the pass that finds changing buffers
 _PASSING = (__file__, call_mode.__file__, frozen_state.__file__, reductions.__file__, contextlib.__file__)
@@ -189,9 +191,13 @@ class Gradient:
         self._trained = {name: cast(nn.Parameter, named[name]) for name, _, _ in layout.places[:trained]}
         self._backward_pass = Backward(layout, self._trained)
         self._frozen = FrozenSamples(frozen_parameters(objective, {name for name, _, _ in layout.places}))
-        changing = [name.removeprefix("model.") for name in self._buffers]
-        self.checkpoints = ActivationCheckpoints(objective.model, self.settings.checkpoint_activations, changing)
-        """The modules whose activations are computed again in the backward pass."""
+        self.checkpoints: ActivationCheckpoints | None = None
+        """The modules whose activations are computed again in the backward pass, if there are any."""
+        if chosen := self.settings.checkpoint_activations:
+            from quorate.training import activation_checkpointing
+
+            changing = [name.removeprefix("model.") for name in self._buffers]
+            self.checkpoints = activation_checkpointing.ActivationCheckpoints(objective.model, chosen, changing)
         self.loss_weights = LossWeights(
             objective.loss, partial(_observe, objective, self._buffers, self.settings), data
         )
@@ -342,7 +348,7 @@ class Gradient:
             return "gradients are accumulated"
         if self.settings.precision != "float32":
             return "the precision is mixed"
-        if self.checkpoints.modules:
+        if self.checkpoints is not None:
             return "activations are checkpointed"
         if self.layout.first_steps:
             return "layers are unfrozen at a later step"
@@ -480,7 +486,7 @@ class Gradient:
     def _scaled(
         self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
     ) -> tuple[float, list[Tensor]]:
-        with report_failure(), self.checkpoints.apply(weighting is not None):
+        with report_failure(), self.checkpoints.apply(weighting is not None) if self.checkpoints else nullcontext():
             loss = self._loss(x, y, weighting)
         value = require_scalar(loss).item()
         require_finite(value)
@@ -496,7 +502,8 @@ class Gradient:
             gradients = self._backward_pass(loss)
         except Exception as error:
             raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
-        self.checkpoints.verify()
+        if self.checkpoints is not None:
+            self.checkpoints.verify()
         flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]
         return value, [gradient / scale for gradient in flat] if scale != 1 else flat
 

@@ -148,7 +148,8 @@ class Trial:
             try:
                 objective = Objective(self.model, self.task.loss, self.task.l2, self.task.distance_correlation)
                 attributes = hidden_state.read_attributes(objective)
-                with self.training.gradient.checkpoints.apply(verify=False):  # otherwise, the batch may not fit
+                checkpoints = self.training.gradient.checkpoints  # without them, the batch may not fit
+                with checkpoints.apply(verify=False) if checkpoints else nullcontext():
                     loss = objective(*self.samples.take(self.batch.indices, self.rand))
                 require_finite(loss.item())
                 if is_first:
