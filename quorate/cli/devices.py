@@ -16,7 +16,8 @@ Device = Annotated[
     typer.Option(
         "--device",
         metavar="DEVICE",
-        help="Where the model computes: cpu, cuda, cuda:N, or auto for a GPU if there is one. Default: cpu.",
+        help="Where the model computes: cpu, cuda, cuda:N, or auto for a GPU if there is one; `predict` also takes"
+        " mps. Default: cpu.",
         show_default=False,
     ),
 ]

@@ -5,12 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from torch import Tensor
+
 from quorate.core.devices import count_gpus, describe_unused_gpu, resolve_device
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
 from quorate.runs.open_run import Log
 from quorate.runs.recipe.recipe import Recipe
+from quorate.training.gradient import Batch
 from quorate.training.prepared import PreparedTask
+from quorate.training.training import Training
 
 _OWN_CODE = (
     "the device {} is not used: the task's own training function receives the model on the CPU, and has to move model"
@@ -46,7 +50,47 @@ def choose_shared_device(recipe: Recipe, device: str | None, log: Log) -> str:
     if device is None and recipe.processes.device == "cuda" and not count_gpus():
         log(Problem('computing on the CPU: the recipe has `device = "cuda"`, but PyTorch finds no GPU on this machine'))
         return "cpu"
-    return resolve_device(device or recipe.processes.device)
+    chosen = resolve_device(device or recipe.processes.device)
+    require_tolerance(recipe, chosen)
+    return chosen
+
+
+def is_audited(recipe: Recipe) -> bool:
+    """Return whether the server or auditors of a federation recompute some updates of its clients."""
+    return recipe.plan(recipe.workers).federated and bool(recipe.tables["program"].get("audits"))
+
+
+def require_tolerance(recipe: Recipe, device: str, threads: int = 1) -> None:
+    """Refuse hardware with which an honest client would fail an audit, which uses one thread of a CPU.
+
+    Raises:
+        RecipeError: if audits compare updates bit by bit.
+    """
+    if is_audited(recipe) and not recipe.tables["program"].get("tolerance") and (device != "cpu" or threads > 1):
+        used, plain = (device, "--device cpu") if device != "cpu" else (f"{threads} threads", "--threads 1")
+        raise RecipeError(
+            f"audits compare updates bit by bit, but those computed with {used} may be rounded differently, so that"
+            " honest clients would be excluded",
+            f"tolerance = 0.01 in [program], for the server and all clients; or {plain}",
+        )
+
+
+def require_repeatable(recipe: Recipe, training: Training, shard: Tensor) -> None:
+    """Refuse audits of a client on a GPU whose model draws random numbers, which no CPU can draw again.
+
+    Raises:
+        RecipeError: if it does.
+    """
+    if training.device.type == "cpu" or not is_audited(recipe) or not len(shard):
+        return
+    trial = shard[:1].repeat(2)  # twice: batch normalisation needs two
+    training.gradient.probe(training.initial().clone(), Batch(trial, 2, ("trial", 0, 0), training.rand))
+    if training.gradient.stochastic:
+        raise RecipeError(
+            f"the model draws random numbers, as dropout does; audits can't repeat those of {training.device}, whatever"
+            " their tolerance",
+            "a model without dropout, or --device cpu",
+        )
 
 
 def require_mps_support(recipe: Recipe) -> None:

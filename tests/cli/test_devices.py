@@ -1,4 +1,4 @@
-"""`--device` and `--threads` of `generate` and `serve`, on the emulated GPU."""
+"""`--device` and `--threads` of commands, on the emulated GPU."""
 
 import json
 import urllib.request
@@ -7,9 +7,11 @@ import pytest
 import torch
 
 import quorate
+from quorate.runs import run as runs
+from quorate.runs import run_folder
 from quorate.tasks.language.model import Gpt
 from tests import emulated_gpu
-from tests.commands import call, refusal
+from tests.commands import call, refusal, stop_at, write_recipe
 from tests.tasks.language.models import trained
 
 pytestmark = pytest.mark.integration
@@ -75,3 +77,53 @@ def test_serve_predicts_on_the_gpu_what_it_does_on_the_cpu(monkeypatch, capsys, 
     for device in ("cpu", "cuda"):
         serve(monkeypatch, capsys, ask, run, "--device", device)
     assert outputs[0] == outputs[1]
+
+
+def write_short(folder, **tables):
+    program = {"name": "synchronous_sgd", "steps": 3, "batch": 4}
+    quick = {"workers": 2, "record": {"checkpoint": 1}, "diagnosis": {"trials": 0}}
+    return write_recipe(folder, quick | {"program": program} | tables)
+
+
+def test_run_and_predict_use_the_gpu_only_if_they_are_asked_to(monkeypatch, capsys, tmp_path):
+    emulated_gpu.install(monkeypatch)
+    found, forward, printed = set(), torch.nn.ReLU.forward, set()
+    monkeypatch.setattr(torch.nn.ReLU, "forward", lambda own, x: found.add(x.device.type) or forward(own, x))
+    for name, words in (("cpu", []), ("cuda:0", ["--device", "cuda"])):
+        assert call(monkeypatch, "run", write_short(tmp_path), "--out", tmp_path / name, *words) == 0
+        assert ("--device cuda" in capsys.readouterr().err) == (not words)
+        assert (run_folder.read(tmp_path / name)["device"], bool(emulated_gpu.BACKWARD_PASSES)) == (name, bool(words))
+        found.clear()
+        assert call(monkeypatch, "predict", tmp_path / name, *words) == 0
+        printed.add(capsys.readouterr().out)
+        assert name.partition(":")[0] in found
+    assert len(printed) == 1
+
+
+def test_a_missing_gpu_is_never_silent(monkeypatch, capsys, tmp_path):
+    recipe = write_short(tmp_path, processes={"device": "cuda"})
+    for device, reason in (("cuda", "finds no GPU"), ("mps", "federated programs only"), ("gpu", "got `gpu`")):
+        assert reason in refusal(monkeypatch, capsys, "run", recipe, "--out", tmp_path / "run", "--device", device)
+    assert "CUDA_VISIBLE_DEVICES" in refusal(monkeypatch, capsys, "run", recipe, "--workers", 2, "--device", "cuda:1")
+    assert call(monkeypatch, "run", recipe, "--out", tmp_path / "run") == 0
+    assert 'computing on the CPU: the recipe has `device = "cuda"`' in capsys.readouterr().err
+
+
+def test_a_run_is_resumed_on_another_device_only_if_that_is_asked_for(monkeypatch, capsys, tmp_path):
+    run, threads = tmp_path / "run", []
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        emulated_gpu.install(patch)
+        runs.begin(
+            runs.load_recipe(write_short(tmp_path), None, 2), "simulator", 2, run, None, stop_at(2), device="cuda"
+        )
+    assert "has computed on cuda:0" in refusal(monkeypatch, capsys, "resume", run)
+    monkeypatch.setattr(torch, "set_num_threads", threads.append)
+    assert call(monkeypatch, "resume", run, "--device", "cpu", "--threads", 3) == 0
+    assert "`device` changes from cuda:0 to cpu" in capsys.readouterr().err
+    facts = run_folder.read(run)
+    assert (facts["device"], facts["threads"], run_folder.recipe_of(run).simulator.threads, threads[0]) == (
+        "cpu",
+        3,
+        3,
+        3,
+    )

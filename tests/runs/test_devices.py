@@ -18,6 +18,7 @@ from torch import nn
 import quorate
 from quorate.core import registry
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.federation.client import run_client
@@ -286,3 +287,22 @@ def test_apples_gpu_is_refused_where_float64_is_needed(tables, reason, folder, t
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
     with pytest.raises(QuorateError, match=reason):
         simulate(make_recipe(folder, **tables), tmp_path / "run", "mps")
+
+
+@pytest.mark.parametrize(
+    ("tolerance", "dropout", "options", "reason"),
+    [
+        (0.0, 0.0, {"device": "cuda"}, "tolerance = 0.01"),
+        (0.0, 0.0, {"threads": 2}, "tolerance = 0.01"),
+        (0.01, 0.5, {"device": "cuda"}, "draws random numbers"),
+    ],
+)
+def test_a_client_refuses_audits_that_would_exclude_it(
+    tolerance, dropout, options, reason, folder, identities, tmp_path
+):
+    task = {"name": "tiny_gpt", **TASKS["tiny_gpt"], "dropout": dropout}
+    recipe = make_recipe(folder, task=task, program=ROUNDS | {"audits": 1, "tolerance": tolerance})
+    with pytest.raises(RecipeError, match=reason):
+        asyncio.run(
+            run_client(ClientIdentity.load(identities.parent / "c0.json"), recipe, tmp_path, data=folder, **options)
+        )

@@ -10,7 +10,7 @@ from quorate.core import extras
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.runs import run_folder
-from quorate.runs.devices import choose_shared_device, with_settings
+from quorate.runs.devices import choose_shared_device, require_tolerance, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
@@ -27,8 +27,9 @@ class Federation(Engine):
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log
     ) -> tuple[Recipe, dict[str, Any]]:
         """Choose the device that the clients on this machine share; as at any site, it is no part of their recipe."""
-        facts = {"device": choose_shared_device(recipe, device, log), "threads": threads or 1}
-        return with_settings(recipe, "processes", device="cpu"), facts
+        chosen = choose_shared_device(recipe, device, log)
+        require_tolerance(recipe, chosen, threads or 1)
+        return with_settings(recipe, "processes", device="cpu"), {"device": chosen, "threads": threads or 1}
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
         """Load the task as the server does; each client loads its own shard."""

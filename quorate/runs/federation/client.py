@@ -29,7 +29,7 @@ from quorate.federated.round_settings import least_samples
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
-from quorate.runs.devices import move_training, require_mps_support
+from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_of,
@@ -170,6 +170,7 @@ async def run_client(
     if device == "mps":
         require_mps_support(recipe)
     device, threads = resolve_device(device), threads or 1
+    require_tolerance(recipe, device, threads)
     torch.set_num_threads(threads)
     if not is_settled(recipe):
 
@@ -189,6 +190,7 @@ async def run_client(
         training = partitioned_training(recipe, data, count)
     check_client(recipe, training, number, log)
     move_training(recipe, training, device, log)
+    require_repeatable(recipe, training, training.shards[number])
     return await run_with_task(
         identity,
         recipe,

@@ -7,7 +7,8 @@ import torch
 from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
-from quorate.engines.processes.gpus import GpuCollective, choose_gpu, claim_gpu
+from quorate.core.torchrun import count_local_ranks
+from quorate.engines.processes.gpus import GpuCollective, choose_gpu, claim_gpu, own_device
 from tests import emulated_gpu
 from tests.engines.processes.gpu_program import EXPERIMENTS
 from tests.forked import ranks
@@ -33,6 +34,18 @@ def test_a_process_uses_its_own_gpu_also_if_it_sees_no_other(monkeypatch, seen, 
     monkeypatch.setenv("LOCAL_RANK", str(local_rank))
     assert choose_gpu(7) == torch.device("cuda", number)
     assert torch.cuda.current_device() == number
+
+
+@pytest.mark.parametrize(
+    ("given", "device"), [({}, "cuda:0"), ({"LOCAL_RANK": "1"}, "cpu"), ({"SLURM_LOCALID": "1"}, "cpu")]
+)
+def test_a_pod_without_a_local_rank_uses_its_gpu(monkeypatch, given, device):
+    emulated_gpu.install(monkeypatch)
+    for name, value in (
+        {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "9"} | given
+    ).items():
+        monkeypatch.setenv(name, value)
+    assert (own_device("auto", 1), count_local_ranks(2)) == (torch.device(device), 1)
 
 
 def test_two_ranks_on_one_gpu_are_named(monkeypatch):

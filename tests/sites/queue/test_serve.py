@@ -24,6 +24,7 @@ from quorate.sites.site import attend, work
 from quorate.sites.site.attend import Attendant
 from quorate.sites.site.processes import Processes
 from quorate.sites.site.site import Site
+from tests import emulated_gpu
 from tests.network.conftest import healthy  # noqa: F401
 
 RECIPE = """
@@ -122,6 +123,16 @@ def lab(monkeypatch, tmp_path, identities):
     for name, seconds in (("_LOOK", 0.05), ("_GRACE", 0.3), ("_RESTART", 1.0), ("_DISK_PAUSE", 0.2)):
         monkeypatch.setattr(serve, name, seconds)
     return lambda *rules: Lab(tmp_path, identities, rules)
+
+
+@pytest.mark.integration
+def test_each_site_chooses_its_device_by_a_rule(lab, monkeypatch):
+    emulated_gpu.install(monkeypatch)
+    it = lab(RULES + 'device = "cuda"\n', RULES)
+    (it.queue.folder / "one.toml").write_text(RECIPE)
+    it.until(lambda: it.states() == {"one": "finished"})
+    assert sum("this machine has a GPU" in line for line in it.log) == 1
+    assert emulated_gpu.BACKWARD_PASSES
 
 
 def test_trainings_run_in_turn_without_a_command_at_the_sites(lab):

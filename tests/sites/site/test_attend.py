@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.core.errors import RecipeError
 from quorate.network.identity import provisioning
 from quorate.sites.protocol import Notice, Offer
 from quorate.sites.site.attend import Attendant
@@ -82,3 +83,12 @@ def test_a_refusal_stays_one_when_the_server_withdraws_the_training(restarted):
     assert [(each.state, each.why) for each in attendant.site.trainings()] == [
         ("refused", "`files` does not allow `a.csv`")
     ]
+
+
+def test_a_missing_gpu_stops_the_start_unless_an_option_replaces_the_rule(restarted, tmp_path):
+    (tmp_path / "rules.toml").write_text('tasks = ["table"]\ndevice = "cuda"\nthreads = 2\n')
+    place = tmp_path / "net" / "invitations" / "north.json", tmp_path / "home", tmp_path, tmp_path / "rules.toml"
+    with pytest.raises(RecipeError, match='`device = "cuda"` is given, but PyTorch finds no GPU'):
+        Attendant(*place)._read_rules()
+    rules = Attendant(*place, device="cpu")._read_rules()
+    assert (rules.device, rules.threads) == ("cpu", 2)
