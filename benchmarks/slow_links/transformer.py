@@ -6,10 +6,10 @@ warm-up of 10 steps, and with the learning rate at which DDP learns fastest of t
 and 0.001. All contenders begin with the same parameters.
 
 The loss to reach is the held-out loss of torch's DistributedDataParallel after 64 steps. Losses are means of three
-evaluations that are 4 steps apart, which are computed after the training. The time of `auto` includes its measurements
-of machines and links. That of DDP begins after its broadcast of the initial parameters. `auto` also runs on
-loopback. The full run takes about 7 minutes on two idle cores. `--quick`
-has a small model and few steps.
+evaluations that are 4 steps apart, which are computed after the training. During local steps, the last average that has
+arrived is evaluated. The time of `auto` includes its measurements of machines and links. That of DDP begins after its
+broadcast of the initial parameters. `auto` also runs on loopback. The full run takes about 7 minutes on two idle cores.
+`--quick` has a small model and few steps.
 
 Reading: the training is short, so the loss is far from the best that the model can reach. The speed-up shrinks with the
 time that a step computes, and so with the batch.
@@ -87,7 +87,8 @@ class Snapshots(NullRecorder):
         if [str(way)] != list(self.ways.values())[-1:]:
             self.ways[step] = str(way)
         if step >= self._first_step and step % EVERY == 0 and rank == way.members(2)[0]:
-            self.snapshots.append(Snapshot(step, seconds, leaf(own, "parameters").clone()))
+            parameters = leaf(shared, "average") if "average" in shared else leaf(own, "parameters")
+            self.snapshots.append(Snapshot(step, seconds, parameters.clone()))
 
 
 def build_training(size: Size) -> Training:
