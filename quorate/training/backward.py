@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.layout import Layout
+from quorate.core.memory import release_freed_memory
 
 
 class Backward:
@@ -75,11 +76,17 @@ class Backward:
         self._begun.clear()
 
     def _add_gradients(self, loss: Tensor, sums: Mapping[str, Tensor]) -> list[Tensor]:
-        used = set[str]()
+        used, written, half = set[str](), 0, self._layout.numel // 2
 
         def move(name: str, parameter: Tensor) -> None:
+            nonlocal written
             gradient, parameter.grad = parameter.grad, None
             if gradient is not None:
+                if name not in self._begun and gradient.device.type == "cpu":
+                    # In a plain loop, gradients reuse the memory of freed activations. The flat tensor can't.
+                    if written <= half < written + gradient.numel():
+                        release_freed_memory()
+                    written += gradient.numel()
                 (sums[name].add_ if name in self._begun else sums[name].copy_)(gradient.detach().to_dense())
                 self._begun.add(name)
                 used.add(name)

@@ -204,6 +204,7 @@ class Gradient:
         """The terms of the loss that need weights where a batch is divided."""
         self._taken = dict[tuple[str | int, ...], tuple[Tensor, Any, Any]]()
         self._adopted: Tensor | None = None
+        self._buffer_views = dict[str, Tensor]()  # of the adopted parameters
         self._probed = False
         self.stochastic = False
         """Whether the module draws random numbers; known after `probe`."""
@@ -332,10 +333,9 @@ class Gradient:
         if parameters is not self._adopted:
             for parameter, view in zip(self._parameters, self.layout.views(parameters).values(), strict=False):
                 parameter.data = view
-            self._adopted = parameters
-        if self._buffers:
-            for name, view in self.layout.buffer_views(parameters).items():
-                copy_to_buffer(self._buffers[name], view)
+            self._adopted, self._buffer_views = parameters, self.layout.buffer_views(parameters)
+        for name, view in self._buffer_views.items():
+            copy_to_buffer(self._buffers[name], view)
 
     @property
     def sequential(self) -> str | None:
@@ -518,7 +518,8 @@ class Gradient:
         """Return the old value minus the new one of each buffer, flat; an optimizer subtracts this change as it is."""
         if not self._buffers:
             return []
-        views, factor = self.layout.buffer_views(parameters), self.buffer_factor(batch)
+        views = self._buffer_views if parameters is self._adopted else self.layout.buffer_views(parameters)
+        factor = self.buffer_factor(batch)
         changes = [(views[name] - buffer.to(parameters.dtype)).reshape(-1) for name, buffer in self._buffers.items()]
         return changes if factor == 1 else [change * factor for change in changes]
 

@@ -248,7 +248,8 @@ class OwnUpdate(Update):
         gradients = self.layout.views(gradient.clone() if may_write else gradient)
         for name, parameter in named.items():
             parameter.grad = gradients[name] if parameter.requires_grad and name not in skipped else None
-        if self._last.get("parameters") is not parameters or self._last.get("state") is not state:
+        # Of a model with buffers, each step gets a new view of the same parameters.
+        if self._last.get("state") is not state or self._last["parameters"].data_ptr() != parameters.data_ptr():
             self._load(parameters, state)
         self._clip(named.values())
         places = [parameter.data_ptr() for parameter in named.values()]
