@@ -8,14 +8,16 @@ import os
 import signal
 import sys
 import threading
-from typing import Literal
+from multiprocessing.context import ForkServerContext, SpawnContext
 
 _PR_SET_PDEATHSIG = 1
 
 
-def choose_start_method() -> Literal["forkserver", "spawn"]:
+def choose_context() -> ForkServerContext | SpawnContext:
     """Return how `multiprocessing` starts processes that use torch: on macOS, forking is not safe."""
-    return "spawn" if sys.platform == "darwin" else "forkserver"
+    return (
+        multiprocessing.get_context("spawn") if sys.platform == "darwin" else multiprocessing.get_context("forkserver")
+    )
 
 
 def end_with_parent() -> None:

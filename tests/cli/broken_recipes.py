@@ -97,10 +97,9 @@ SYNCHRONOUS = [
     ({"program": STEPS | {"batch": 0}}, "`batch` is the number of samples per worker"),
     ({"workers": 0}, "at least one worker"),
     # machines
-    (GPUS | {"program": STEPS | {"name": "sparse_server"}}, "`sparse_server` trains on the CPU only"),
+    (GPUS | {"program": STEPS | {"name": "sparse_server"}}, "real workers of `sparse_server` train on the CPU only"),
 ]
 FEDERATED = [
-    (GPUS, "`federated` trains on the CPU only, but the recipe asks for GPUs"),
     ({"program": ROUNDS | {"cohort": 9}}, "`cohort` is a number of the 3 clients"),
     ({"program": ROUNDS | {"require": {"samples": 500}}}, "0 of 3 clients meet `require`"),
     (_task("wrong_inputs"), "mat1 and mat2"),

@@ -24,7 +24,7 @@ from tests.commands import refusal, started
         (["--as", "cloud", "--identity", "net", "--allow-origin", "*"], "--allow-origin is for the HTTP endpoint"),
         (["--api-key-file", "none"], "the file of --api-key-file can't be read"),
         (["--device", "gpu"], "--device takes cpu, cuda, cuda:N or auto; got `gpu`"),
-        (["--device", "cuda:99"], "--device is cuda:99, but PyTorch finds"),
+        (["--device", "cuda:99"], "`--device cuda:99` is given, but PyTorch finds"),
         ([], "is not a run folder"),
     ],
 )

@@ -166,7 +166,7 @@ FEATURES = {
 @pytest.mark.parametrize("name", FEATURES)
 def test_clients_on_a_gpu_send_what_those_on_the_cpu_do(name, folder, identities, tmp_path):
     recipe = make_recipe(folder, **FEDERATED | FEATURES[name])
-    expected = compare_simulations(recipe, tmp_path)
+    expected = compare_simulations(recipe, tmp_path) if ALL_CASES else simulate(recipe, tmp_path / "cpu")[0]
     found, passes = federate(recipe, tmp_path, identities, device="cuda")
     assert passes >= 4
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
@@ -217,7 +217,7 @@ OTHERS = (
         "synchronous_sgd, a worker leaves": {"workers": 3, "cluster": _LEAVES},
     }
 )
-_SAMPLE = ["local_sgd", "pipeline", "synchronous_sgd, vectorised", "synchronous_sgd, poisoned"]
+_SAMPLE = ["local_sgd", "synchronous_sgd, poisoned"]
 
 
 @pytest.mark.parametrize("name", OTHERS if ALL_CASES else _SAMPLE)

@@ -7,7 +7,6 @@ training, and a crash ends one training only. On macOS, each starts a new interp
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
 import os
 import signal
 import threading
@@ -15,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from quorate.core.parent_process import choose_start_method, end_with_parent
+from quorate.core.parent_process import choose_context, end_with_parent
 
 _PERIOD = 0.2  # seconds in which a process runs for its share
 _ENDING = 3.0  # seconds that a process has after SIGTERM
@@ -29,7 +28,7 @@ class Processes:
     """
 
     def __init__(self, *preload: str) -> None:
-        self._context = multiprocessing.get_context(choose_start_method())
+        self._context = choose_context()
         self._context.set_forkserver_preload(list(preload))
 
     async def run(self, function: Callable[..., None], *arguments: Any, share: float = 1.0) -> int:

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from quorate.core.errors import RunError
-from quorate.core.parent_process import choose_start_method, end_with_parent
+from quorate.core.parent_process import choose_context, end_with_parent
 from quorate.core.registry import OwnFiles
 
 _ENDING = 60.0  # seconds in which a process can write down how far it is; mostly, it takes a tenth
@@ -25,7 +25,7 @@ _ENDING = 60.0  # seconds in which a process can write down how far it is; mostl
 
 def prepare(module: str) -> None:
     """Begin to import a module, once for all later processes; it takes seconds, in which this one can go on."""
-    if choose_start_method() != "forkserver":
+    if choose_context().get_start_method() != "forkserver":
         return
     get_context("forkserver").set_forkserver_preload([module])
     before = os.environ.get("PYTHONPATH")
@@ -48,7 +48,7 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
         RunError: if a process was killed.
     """
     prepare(getattr(function, "func", function).__module__)
-    context, started, working = get_context(choose_start_method()), [], dict[Any, int]()
+    context, started, working = choose_context(), [], dict[Any, int]()
     try:
         for number in range(min(processes, len(items))):
             here, there = context.Pipe()
