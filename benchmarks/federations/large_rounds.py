@@ -1,19 +1,20 @@
 """How long does a round of a real federation take with a model of 500 MB, and how much memory does it need?
 
-The server and each client are processes that run a recipe, as `quorate serve` and `quorate join` do, with mutual TLS on
-loopback. They keep their state in the folder of temporary files, which must be on a disk.
+The server and each client are processes that run a recipe, as `quorate federation serve` and `join` do, with mutual TLS
+on loopback. They keep their state in the folder of temporary files, which must be on a disk.
 
-Time: two clients reply with a multiple of the model, so that the round has no local training. It has everything else:
-checksums, files, validation, the sum, and the new model on the disk. Two peers alternate with it. `bare` only moves the
-same bytes over TLS sockets, between buffers that exist already. `checked` adds what the protocol and durability demand
-of any implementation: the SHA-256 of model and replies on both sides, and each reply and the new model written to the
-server's disk. The first round of each contender is left out.
+Time: two clients reply with a multiple of the model, so that the round has no local training and no evaluation. It has
+everything else: checksums, files, validation, the sum, and the new model on the disk. Three peers alternate with it.
+`bare` only moves the same bytes over TLS sockets, between buffers that exist already. `grpc` only moves them through
+gRPC with TLS, in messages of 1 MiB. `checked` adds to `bare` what the protocol and durability demand of any
+implementation: the SHA-256 of model and replies on both sides, and each reply and the new model written to the server's
+disk. The first round of each contender is left out.
 
 Memory: the peak resident set, mapped files included, less that of the same process with a model of 1 MB. The server's
 is that of its whole life, from building the model to writing the report. A client's is that until its last round;
-it is also measured with FedAvg and one step of SGD. `--only` adds a codec, secure aggregation or a robust aggregator.
+it is also measured with FedAvg and one step of SGD. `--only` also offers a codec, secure aggregation or a robust aggregator.
 
-Eight clients need 14 GB. `--quick` has a model of 50 MB.
+Eight clients need 12 GB. `--quick` has a model of 50 MB.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from benchmarks.federations.bare_grpc import time_grpc_rounds
 from benchmarks.federations.bare_tls import time_bare_rounds
 from benchmarks.federations.federation import free_port, identities
 from benchmarks.support.figures import figure, run
@@ -57,6 +59,8 @@ name = "{algorithm}"
 [optimizer]
 name = "sgd"
 lr = 0.01
+[record]
+evaluate = {evaluate}
 [comparison]
 clients = 0
 [federation]
@@ -98,12 +102,13 @@ def run_federation(megabytes: int, clients: int, rounds: int, trains: bool = Fal
     """Return the measurements of the server and of each client.
 
     Args:
-        trains: Whether clients train by FedAvg.
+        trains: Whether clients train by FedAvg, and the server evaluates each round's model.
         more: Further tables of the recipe.
     """
     with tempfile.TemporaryDirectory() as name:
         folder, algorithm = Path(name), "fed_avg" if trains else "task.py:Shrink"
-        recipe = RECIPE.format(clients=clients, megabytes=megabytes, rounds=rounds, algorithm=algorithm)
+        sizes = {"clients": clients, "megabytes": megabytes, "rounds": rounds}
+        recipe = RECIPE.format(algorithm=algorithm, evaluate=int(trains), **sizes)
         (folder / "recipe.toml").write_text(recipe + more)
         (folder / "task.py").write_text(TASK.read_text())
         identities(folder, clients)
@@ -136,10 +141,11 @@ def record_memory(row: str, members: list[Any], idle: list[Any], megabytes: int,
 
 def measure_time(megabytes: int, repeats: int, idle: list[Any]) -> None:
     """Record the time of a round with two clients, and their memory."""
-    seconds: dict[str, list[float]] = {"ours": [], "bare": [], "checked": []}
+    seconds: dict[str, list[float]] = {"ours": [], "bare": [], "grpc": [], "checked": []}
     for _ in range(repeats):
         seconds["bare"] += time_bare_rounds(megabytes * 10**6, 4)
-        seconds["checked"] += time_bare_rounds(megabytes * 10**6, 4, checked=True)
+        seconds["grpc"] += time_grpc_rounds(megabytes * 10**6, 3)
+        seconds["checked"] += time_bare_rounds(megabytes * 10**6, 3, checked=True)
         members = run_federation(megabytes, 2, 4)
         seconds["ours"] += members[0]["seconds"]
     medians = {name: statistics.median(each) for name, each in seconds.items()}
@@ -147,8 +153,8 @@ def measure_time(megabytes: int, repeats: int, idle: list[Any]) -> None:
     place = {"table": "a round without local training", "column": "measured", "unit": "x", "at_least": False}
     row = f"{megabytes} MB to two clients and back, over bare TLS sockets"
     figure(row, medians["ours"] / medians["bare"], 1.8, row=row, cpu_seconds=cpu, **medians, **place)
-    row = "over TLS sockets with the same checksums and durable files"
-    figure(row, medians["ours"] / medians["checked"], row=row, **place)
+    for name, row in (("grpc", "gRPC alone"), ("checked", "TLS sockets with checksums and durable files")):
+        figure(f"{row}, over bare TLS sockets", medians[name] / medians["bare"], row=row, **place)
     record_memory("2 clients", members, idle, megabytes, 2.2)
 
 

@@ -27,7 +27,9 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
-from quorate.federated.algorithms import Algorithm, Outcome, Work
+from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
+from quorate.federated.algorithms.fed_avg import FedAvg
+from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.federated.baselines import train_locally
 from quorate.federated.client_measures import MEASURE, asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split, split_validation
@@ -39,7 +41,9 @@ from quorate.federated.private_updates import hides_losses, privacy_of, private_
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.sample_gradient import SampleGradient
+from quorate.federated.update_pieces import is_large
 from quorate.privacy.secure_aggregation import KINDS, Participants
+from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -181,12 +185,23 @@ class Client:
         for work in works:
             try:
                 if training.own_code is None:
-                    results.append(train(training.gradient, training.layout, work))
+                    results.append(self._release(train(training.gradient, training.layout, work), work))
                 else:
                     results.append(train_by_own_code(training.own_code, work))
             except QuorateError as error:
                 results.append(error)
         return results
+
+    def _release(self, trained: Trained, work: LocalWork) -> Trained:
+        """Take large trained parameters out of the module, which would keep them in memory until the next round."""
+        initial, gradient = self.training.initial(), self.training.gradient
+        if not is_large(initial):
+            return trained
+        if type(gradient) is Gradient:  # on a GPU, the module has a copy
+            gradient.adopt(initial)
+        # Attacks, and algorithms of users that wrap these two, may read the parameters after the update is computed.
+        is_plain = type(self.algorithm) in (FedAvg, FedProx) and self.uplink.adversary is None
+        return Donated(**vars(trained)) if is_plain and trained.parameters is not work.start else trained
 
     def run_batch(self, tasks: Sequence[ClientTask], train: Train) -> list[Result]:
         """Carry out the requests of many clients; `train` receives the local work of all of them together.

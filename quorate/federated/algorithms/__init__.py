@@ -8,9 +8,11 @@ engine can train many clients together. It depends on nothing but its arguments.
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, Protocol
 
+import torch
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
@@ -34,6 +36,18 @@ class Outcome(NamedTuple):
 
 
 Work = Generator[LocalWork, Trained, Outcome]
+
+
+@dataclass(frozen=True)
+class Donated(Trained):
+    """A result of local work whose parameters nobody but the algorithm reads, so that it may overwrite them."""
+
+
+def compute_update(start: Tensor, trained: Trained) -> Tensor:
+    """Return the start (d,) minus the trained parameters, in the memory of these if they are `Donated`."""
+    if isinstance(trained, Donated):
+        return torch.sub(start, trained.parameters, out=trained.parameters)
+    return start - trained.parameters
 
 
 class Combined(NamedTuple):

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from quorate.core.trees import Tree
-from quorate.federated.algorithms import Averaging, Outcome, Work
+from quorate.federated.algorithms import Averaging, Outcome, Work, compute_update
 from quorate.federated.local import Local
 
 
@@ -37,4 +37,4 @@ class FedAvg(Averaging):
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train from the server's parameters."""
         trained = yield local.work(given["parameters"])
-        return Outcome(memory, {"update": given["parameters"] - trained.parameters}, {})
+        return Outcome(memory, {"update": compute_update(given["parameters"], trained)}, {})

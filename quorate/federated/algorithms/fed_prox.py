@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from quorate.core.trees import Tree
-from quorate.federated.algorithms import Averaging, Outcome, Work, require_not_negative
+from quorate.federated.algorithms import Averaging, Outcome, Work, compute_update, require_not_negative
 from quorate.federated.local import Local
 
 
@@ -36,4 +36,4 @@ class FedProx(Averaging):
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train with the proximal term."""
         trained = yield local.work(given["parameters"], proximal=self.mu)
-        return Outcome(memory, {"update": given["parameters"] - trained.parameters}, {})
+        return Outcome(memory, {"update": compute_update(given["parameters"], trained)}, {})
