@@ -1,9 +1,9 @@
 """How fast is a real federation, and does it survive failures?
 
 Server and clients are processes with mutual TLS. `round`: 1 MB to each of two clients and back, on loopback; `slow`:
-the same where the server's link has 100 Mbit/s in each direction. `large`: 100 MB each way, beside two bare TLS
-sockets, and the most memory that the server takes beyond its start. `many`: 200 clients on one server. Their clients
-reply with a multiple of what they receive, without any training.
+the same where the server's link has 100 Mbit/s in each direction. `many`: 200 clients on one server.
+Their clients reply with a multiple of what they receive, without any training.
+`large_rounds.py` measures large models.
 
 `mnist`: 50 rounds with 5 clients in a shaped network with unequal links; the parameters must equal the simulator's.
 Then again, while the server is killed three times, one client is killed and returns, and another one joins late.
@@ -21,7 +21,6 @@ import json
 import multiprocessing
 import random
 import socket
-import ssl
 import statistics
 import subprocess
 import sys
@@ -195,45 +194,6 @@ def echoed(size: int, processes: int, d: int, rounds: int) -> tuple[list[float],
     return times[1:], before, peak
 
 
-def bare(d: int, rounds: int) -> list[float]:
-    """Do the same with bare TLS sockets, one for each of two clients; return seconds of each round but the first."""
-    content = bytes(4 * d)
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        identities(folder, 2)
-        shown = ServerIdentity.load(folder / "identities")
-        for part in ("key", "cert", "ca"):
-            (folder / part).write_bytes(getattr(shown, part))
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(folder / "cert", folder / "key")
-        command = [*python_command(HERE / "federation_processes.py"), "bare", str(folder), str(4 * d), str(rounds)]
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
-            clients = [subprocess.Popen([*command, str(port)]) for _ in range(2)]
-            streams = [context.wrap_socket(listener.accept()[0], server_side=True) for _ in clients]
-
-        def exchange(stream: ssl.SSLSocket) -> None:
-            stream.sendall(content)
-            view = memoryview(bytearray(4 * d))
-            at = 0
-            while at < len(view):
-                at += stream.recv_into(view[at : at + (1 << 20)])
-
-        times = []
-        for _ in range(rounds):
-            began = time.perf_counter()
-            threads = [threading.Thread(target=exchange, args=(stream,)) for stream in streams]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
-            times.append(time.perf_counter() - began)
-        for client, stream in zip(clients, streams, strict=True):
-            stream.close()
-            client.wait()
-    return times[1:]
-
-
 def measure_round(quick: bool) -> None:
     times, _, _ = echoed(2, 2, 1 << 18, 12 if quick else 60)
     low, middle, high = quartiles([1e3 * each for each in times])
@@ -283,23 +243,6 @@ def echo(kind: str, folder: str, address: str, number: str, d: str, rounds: str 
     serve(Path(folder), address, int(number), int(d), int(rounds), Out())
 
 
-def measure_large(quick: bool) -> None:
-    d = (25 if quick else 100) * (1 << 18)
-    ours: list[float] = []
-    others: list[float] = []
-    held: list[float] = []
-    for _ in range(1 if quick else 2):  # alternating, because the machine's load changes
-        others += bare(d, 4)
-        times, before, peak = echoed(2, 2, d, 4)
-        ours += times
-        held.append((peak - before) / (4 * d))
-    seconds = {"ours": statistics.median(ours), "bare": statistics.median(others), "bytes": 4 * d}
-    row = f"{d >> 18} MB to two clients and back, over bare TLS sockets"
-    figure(row, seconds["ours"] / seconds["bare"], 2.0, at_least=False, unit="x", row=row, **PLACE, **seconds)
-    row = "memory of the server then, over the model's"
-    figure(row, max(held), 3.0, at_least=False, unit="x", row=row, least=min(held), **PLACE)
-
-
 def measure_many(quick: bool) -> None:
     size = 50 if quick else 200
     times, before, peak = echoed(size, 1, 2_500, 6)
@@ -339,7 +282,7 @@ def measure_mnist(quick: bool, data: Path, netlab: str | None) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", nargs="*", choices=["round", "slow", "large", "many", "mnist"])
+    parser.add_argument("--only", nargs="*", choices=["round", "slow", "many", "mnist"])
     parser.add_argument("--netlab", default=network.command(), help="command that lays out shaped networks; needs root")
     parser.add_argument("--data", type=Path, default=data_folder(), help="folder of data sets")
     parser.add_argument("--echo", nargs="*", help=argparse.SUPPRESS)
@@ -347,15 +290,13 @@ def main() -> None:
     if given.echo:
         echo(*given.echo)
         return
-    parts = given.only or (["round", "slow", "mnist"] if given.quick else ["round", "slow", "large", "many", "mnist"])
+    parts = given.only or (["round", "slow", "mnist"] if given.quick else ["round", "slow", "many", "mnist"])
     if "round" in parts:
         measure_round(given.quick)
     if "slow" in parts and given.netlab:
         measure_slow(given.quick, given.netlab)
     elif "slow" in parts:
         print("left out: slow (a shaped network needs Linux and root)", flush=True)
-    if "large" in parts:
-        measure_large(given.quick)
     if "many" in parts:
         measure_many(given.quick)
     if "mnist" in parts and given.data:

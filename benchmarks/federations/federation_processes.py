@@ -1,4 +1,4 @@
-"""Processes of `federation.py`: servers and clients, killed and started again, and the bare TLS client beside them."""
+"""Processes of `federation.py`: servers and clients, killed and started again."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ import json
 import os
 import random
 import signal
-import socket
-import ssl
 import subprocess
 import sys
 import time
@@ -19,19 +17,6 @@ from typing import Any
 from benchmarks.support.paths import python_command
 
 PORT, LAB, CLIENTS = 19_092, "federation", 5
-
-
-def bare(folder: Path, count: int, rounds: int, port: int) -> None:
-    """Receive so many bytes over TLS, and send them back."""
-    context = ssl.create_default_context(cafile=str(folder / "ca"))
-    with context.wrap_socket(socket.create_connection(("127.0.0.1", port)), server_hostname="127.0.0.1") as stream:
-        content = bytearray(count)
-        view = memoryview(content)
-        for _ in range(rounds):
-            at = 0
-            while at < count:
-                at += stream.recv_into(view[at : at + (1 << 20)])
-            stream.sendall(content)
 
 
 def member(kind: str, identity: Path, recipe: Path, where: Path, data: Path, more: str) -> None:
@@ -142,7 +127,4 @@ def stop(netlab: str | None) -> None:
 
 if __name__ == "__main__":
     kind, *words = sys.argv[1:]
-    if kind == "bare":
-        bare(Path(words[0]), *map(int, words[1:]))
-    else:
-        member(kind, *map(Path, words[:4]), words[4])
+    member(kind, *map(Path, words[:4]), words[4])

@@ -12,7 +12,8 @@ disk. The first round of each contender is left out.
 
 Memory: the peak resident set, mapped files included, less that of the same process with a model of 1 MB. The server's
 is that of its whole life, from building the model to writing the report. A client's is that until its last round;
-it is also measured with FedAvg and one step of SGD. `--only` also offers a codec, secure aggregation or a robust aggregator.
+it is also measured with FedAvg and one step of SGD. `--only` also offers a codec, secure aggregation and a robust
+aggregator.
 
 Eight clients need 12 GB. `--quick` has a model of 50 MB.
 """

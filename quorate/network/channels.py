@@ -15,6 +15,9 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.proxy import proxy_options
 
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
+FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 23))
+"""Options with which gRPC receives at most 8 MiB of a stream before they are read, twice what Linux's TCP sends ahead
+by default. On a fast link, gRPC's own estimate grows to tens of MB, which it would hold for each stream."""
 
 
 def channel_options(settings: FederationSettings, direct: bool = False) -> list[tuple[str, int | str]]:

@@ -52,7 +52,7 @@ from quorate.engines.grpc.protocol import (
 )
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.network.background import start_task
-from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
+from quorate.network.channels import FIXED_WINDOW, back_off, channel_options, is_foreign, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog, about_last_run
@@ -189,7 +189,7 @@ class FederationClient:
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
         facts = fitting({**runtime.facts, **await self._peers.facts(address)})
-        async with open_channel(identity, address, channel_options(settings)) as channel:
+        async with open_channel(identity, address, [*channel_options(settings), *FIXED_WINDOW]) as channel:
             call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             hello = Hello(protocol=PROTOCOL, configuration=dict(runtime.configuration), facts=facts)
             await call.write(frame(hello))

@@ -18,15 +18,12 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import questions, renewal
 from quorate.engines.grpc.protocol import METHOD, SERVICE
 from quorate.engines.grpc.questions import Reply
-from quorate.network.channels import channel_options
+from quorate.network.channels import FIXED_WINDOW, channel_options
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.secure_server import listening_async
 
 _GRACE = 0.2  # seconds that open calls have when a server ends
 _MOST_SHARED = 20_000  # calls at a time; a client has up to three
-_WINDOW = 1 << 23
-"""The bytes of a stream that gRPC receives before they are read: twice what Linux's TCP has in flight by default. On a
-fast link, gRPC's own estimate grows to tens of MB, which the server would hold for each client while its disk lags."""
 
 Serve = Callable[[object, Any], Awaitable[None]]
 
@@ -147,6 +144,6 @@ def _started(
 ) -> AbstractAsyncContextManager[int]:
     """Serve at most so many calls at a time while the context lasts, and yield the port."""
     handlers = handler, grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
-    options = [*channel_options(settings), ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", _WINDOW)]
+    options = [*channel_options(settings), *FIXED_WINDOW]
     failure = RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443")
     return listening_async(address, identity, handlers, options, grace=_GRACE, calls=calls, failure=failure)
