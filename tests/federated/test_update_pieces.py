@@ -13,15 +13,19 @@ from quorate.core.errors import RunError
 from quorate.core.prng import Rand
 from quorate.engines.grpc.server_storage import StoredReply
 from quorate.exchange.exchange import Exchange
-from quorate.federated import InMemoryReply, server_model, update_pieces
+from quorate.federated import InMemoryReply, Request, server_model, update_pieces
 from quorate.federated.algorithms.fed_avg import FedAvg
+from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.federated.algorithms.scaffold import Scaffold
+from quorate.federated.client import Client, ClientTask
+from quorate.federated.local import LocalSettings
 from quorate.federated.server_model import ServerModel
 from quorate.network.serialization import Blob, load_tree, save_blob, save_tree
 from quorate.runs.open_run import OpenRun
 from quorate.runs.run import simulate
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
+from quorate.training.optimizer import Optimizer
 from quorate.training.outer_optimizers.momentum import Momentum
 from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
@@ -116,6 +120,20 @@ def test_stored_parameters_are_resumed_without_a_copy(tmp_path, small_pieces):
     save_tree(tmp_path / "state", model.state())
     model.load(state := load_tree(tmp_path / "state"))
     assert model.parameters is state["parameters"]
+
+
+@pytest.mark.parametrize("algorithm", [FedAvg(), FedProx()])
+def test_a_client_computes_the_same_update_in_place_and_its_module_does_not_keep_it(request, algorithm):
+    training = make_training()
+    client = Client(training, algorithm, LocalSettings(Optimizer("sgd", {"lr": 0.1}), 1, 2), Exchange(), Exchange(), 1)
+    given = training.initial().clone()
+    task = ClientTask(0, {}, Request(0, {"parameters": (given,)}), torch.arange(4))
+    (expected,) = client(task)[1].message("update")
+    request.getfixturevalue("small_pieces")
+    (update,) = client(task)[1].message("update")
+    assert torch.equal(update, expected)
+    assert torch.equal(given, training.initial())
+    assert next(training.gradient.objective.parameters()).data_ptr() == training.initial().data_ptr()
 
 
 def read_peak():
