@@ -94,7 +94,8 @@ def run_member(folder: Path, address: str, number: int) -> None:
         asyncio.run(run_server(folder / "run", recipe, server, address, progress=note))
     else:
         client = replace(ClientIdentity.load(folder / f"c{number}.json"), addresses=(address,))
-        asyncio.run(run_client(client, recipe, folder / f"home-{number}", give_up=300, sends=note))
+        (home := folder / f"home-{number}").mkdir()
+        asyncio.run(run_client(client, recipe, home, give_up=300, sends=note))
     seconds, cpu = ([b - a for a, b in pairwise(each)] for each in zip(*stamps, strict=True))
     print(json.dumps({"seconds": seconds, "cpu": cpu, "rounds": peaks[-1], "whole": read_peak()}))
 

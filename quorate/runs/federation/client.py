@@ -54,6 +54,7 @@ from quorate.runs.federation.handshake import (
 )
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
+from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
@@ -189,6 +190,7 @@ async def run_client(
             raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
         training = partitioned_training(recipe, data, count)
     check_client(recipe, training, number, log)
+    InitialParameters(training, home)  # the server sends the parameters of each round
     move_training(recipe, training, device, log)
     require_repeatable(recipe, training, training.shards[number])
     return await run_with_task(

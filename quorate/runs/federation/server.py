@@ -15,6 +15,7 @@ from typing import Any
 from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.log import Problem
+from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
@@ -49,6 +50,7 @@ from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.open_run import OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
@@ -228,7 +230,8 @@ async def run_server(
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
     with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)
-        return await _serve(run, identity, address, companion, on_listening, answer or answer_of(recipe))
+        initial = InitialParameters(training, where)
+        return await _serve(run, identity, address, companion, on_listening, answer or answer_of(recipe), initial)
 
 
 def _known(port: int) -> None:
@@ -291,6 +294,7 @@ async def _serve(
     companion: Companion | None,
     on_listening: Callable[[int], None],
     answer: Answer | None,
+    initial: InitialParameters,
 ) -> dict[str, Any]:
     recipe, where, size, trace = run.recipe, run.where, run.size, Trace(run.size + 1)
     server: FederationServer | None = None
@@ -308,7 +312,8 @@ async def _serve(
         facts: Mapping[str, Any] = {} if checkpoint is None else checkpoint.facts
         exchange, resumed = recipe.attacked(recipe.exchange, size), None if checkpoint is None else checkpoint.of_run()
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
-        with recorded_rounds(run, exchange, trace, resumed, ledger, progress=evaluated, settings=settings) as rounds:
+        more: dict[str, Any] = {"progress": evaluated, "settings": settings, "initial": initial}
+        with recorded_rounds(run, exchange, trace, resumed, ledger, **more) as rounds:
             clients, records = rounds.clients, rounds.records
             agreed = fingerprints_and_limits(recipe) | columns_of(run.training.task) | protection_of(clients)
             agreed |= base_model_of(clients.training.base_model, of_server=True) | describe_library(recipe)
@@ -361,6 +366,7 @@ async def _serve(
                             await server.run(lambda node: compare(node, clients, parameters, recipe.comparison, where))
                         )
                         store.discard_replies()
+                    release_freed_memory()  # the buffers of the rounds, before the diagnosis reads the initial model
                     result = records.result(traffic)
                     if auditors is not None:
                         await auditors.end_run()
