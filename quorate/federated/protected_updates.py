@@ -276,7 +276,8 @@ class ProtectedUpdates:
         for name, message in self._encoded.items():
             sizes = [part.numel() for part in message]
             count = sum(sizes) - self._buffers[name]
-            own = torch.cat([flat[start : start + count], next(buffers)]).split(sizes)
+            encoded, statistics = flat[start : start + count], next(buffers)
+            own = (torch.cat([encoded, statistics]) if len(statistics) else encoded).split(sizes)
             parts = (each.reshape(part.shape).to(part.dtype) for each, part in zip(own, message, strict=True))
             found[name] = self.uplink.decode(tuple(parts), self.templates[name], at(name))
             start += count

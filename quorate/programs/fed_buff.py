@@ -133,7 +133,7 @@ async def fed_buff(
             metrics |= {"staleness": sum(staleness) / len(staleness), **clients.audited()}
             state = {**model.state(), "under_way": _to_tensor(buffered.busy, server.size)}
             server.commit(version + 1, loss, state, replies, metrics, model.weights(replies, discounts))
-            del replies, state  # before the next ones need memory
+            del replies, revealed, state  # before the next ones need memory
     return model.parameters
 
 

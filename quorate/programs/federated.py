@@ -178,7 +178,7 @@ async def federated(
             metrics |= {"late": float(delayed), **clients.audited()}
             state = {**model.state(), _BEST: best.state()}
             server.commit(number + 1, loss, state, replies, metrics, model.weights(replies, discounts))
-            del replies, state  # before the next ones need memory
+            del replies, revealed, state  # before the next ones need memory
     await clients.wait_for_return()  # for the final evaluation, if no round was left after a restart
     return model.parameters if best.parameters is None else best.parameters
 
