@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
-from typing import Annotated, Any, ClassVar, Protocol, Self, cast
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, Self, cast
 
 import torch
 from pydantic import Field
@@ -32,9 +32,11 @@ from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, Side, State, named
-from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
+
+if TYPE_CHECKING:
+    from quorate.exchange.codecs._quantizer import Quantizer
 
 _FIRST_RATIO = 0.25  # of the source's warm-up, which ends at 0.001 after four more such factors
 
@@ -229,6 +231,8 @@ def _scale(codec: Codec, d: int) -> float:
 
 def quantizer_of(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their factor; None if there is none."""
+    from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
+
     inner, scale = (codec.codec, _scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
     return (inner, scale) if isinstance(inner, Quantizer) and type(inner).add is Quantizer.add else None
 
