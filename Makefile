@@ -105,7 +105,7 @@ bench-peers: .bench-venv/.ready
 
 .bench-venv/.ready: constraints.txt
 	$(PYTHON) -m venv .bench-venv
-	.bench-venv/bin/pip install --quiet --constraint constraints.txt torch numpy byzfl==0.0.11
+	.bench-venv/bin/pip install --quiet --constraint constraints.txt torch numpy byzfl==0.0.11 vowpalwabbit==9.11.9
 	touch $@
 
 clean:

@@ -13,6 +13,7 @@ NAVIGATION = {
         "quickstart",
         "notebooks",
         "tables",
+        "clicks",
         "language-models",
         "architectures",
         "gallery",

@@ -81,12 +81,20 @@ def predict(
 
     The rows of a table keep their keys: standard output is a table, too.
     """
-    from quorate.runs import final_model
+    from quorate.runs import final_model, run_folder
     from quorate.serving import prediction_files
 
     if private and device not in (None, "cpu"):
         raise RunError("a private prediction computes on the CPU only", "leave out --device")
     chosen = set_up_device("cpu" if private else device, threads, allows_mps=True)
+    if run_folder.read(run)["task"] == "streamed_clicks":
+        if private or device not in (None, "cpu") or (client, cluster, protocol) != (None, None, None):
+            raise RunError(
+                "a run of `streamed_clicks` predicts with its one model, on the CPU",
+                "give only a file, --out, --data, --threads or --json",
+            )
+        _predict_clicks(run, inputs, out, data, as_json)
+        return
     load = final_model.load if private or inputs is None else final_model.load_for_inputs
     final = load(run, data, client)
     if private:
@@ -125,6 +133,30 @@ def predict(
     elif out is None:
         for sample in each:
             print(*sample.reshape(-1).tolist())
+
+
+def _predict_clicks(run: Path, inputs: Path | None, out: Path | None, data: Path | None, as_json: bool) -> None:
+    """Stream the predictions of a run of `streamed_clicks`; JSON holds only the measures, since rows may be many."""
+    from quorate.serving.click_predictions import ClickModel, RunningMeasures, write_predictions
+
+    if out is not None and inputs is not None and out.resolve() == inputs.resolve():
+        raise RunError(f"`{out}` would be lost: it is the input", "name another file with --out")
+    model, measures = ClickModel(run), RunningMeasures()
+    pieces = model.predict(model.read_test_data(data) if inputs is None else model.read(inputs), measures)
+    if out is not None:
+        write_predictions(out, pieces)
+        err_console.print(f"written: {out}", markup=False)
+    else:
+        for piece in pieces:
+            if not as_json:
+                print_csv(piece)
+    if found := measures.compute():
+        text = ", ".join(f"{name} {value:.4f}" for name, value in found.items())
+        err_console.print(f"{text}, on {measures.rows} samples", markup=False)
+    if as_json:
+        print(to_json({"measures": found, "samples": measures.rows}))
+        if out is None:
+            err_console.print("streamed predictions are not part of the JSON; --out FILE.csv writes them")
 
 
 def print_csv(text: str) -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from math import nan
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.messages import Ragged
 from quorate.core.node import Node
+from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
@@ -47,6 +48,7 @@ from quorate.programs.parameter_servers.embedding_shard import (
 from quorate.programs.parameter_servers.embedding_table import EmbeddingTable, initial_optimizer_state, step_rows
 from quorate.tasks.embeddings import Rows
 from quorate.tasks.embeddings.row_hashing import split_by_server
+from quorate.training.dense_table import DenseTable
 from quorate.training.embedding_training import SparseBatch, SparseTraining
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -80,6 +82,7 @@ async def sparse_server(
     staleness: Staleness = 0,
     learning_rate: LearningRate = constant,
     barrier: Barrier = 100,
+    storage: Annotated[Literal["sparse", "dense"], ADDED] = "sparse",
 ) -> Rows:
     """Train for a number of steps; a hash assigns each row, with the optimizer's state of it, to a server.
 
@@ -93,6 +96,9 @@ async def sparse_server(
         learning_rate: factor of the optimizer's learning rate.
         barrier: with `staleness`, steps between two moments at which all workers wait for one another: only there, a
             checkpoint is possible. As many as `steps`: never.
+        storage: "sparse": a server holds the touched rows in a hash table, which grows with them. "dense": it allocates
+            all its rows at the start, those whose ids leave its remainder modulo `servers`; memory is then fixed, and
+            steps are faster.
 
     Returns:
         On rank 0, all rows that were touched, which must fit into its memory; on other ranks, none.
@@ -102,11 +108,19 @@ async def sparse_server(
     start, _, own = node.restore({}, {})
     hosts, no_ids = server_ranks(node.size, servers, colocated), torch.empty(0, dtype=torch.int64)
     no_rows = training.initial(no_ids)
-    shard, service = None, None
+    shard, service, is_dense = None, None, storage == "dense"
+
+    def make_table() -> EmbeddingTable | DenseTable:
+        state, saved = initial_optimizer_state(optimizer, no_rows), branch(own, "table")
+        if is_dense:
+            ids = range(hosts.index(node.rank), training.layout.rows, servers)
+            return DenseTable(training.initial, state, ids, saved)
+        return EmbeddingTable(training.initial, state, saved)
+
     if node.rank in hosts:
         shard = EmbeddingShard(
             node,
-            EmbeddingTable(training.initial, initial_optimizer_state(optimizer, no_rows), branch(own, "table")),
+            make_table(),
             lambda rows, gradient, state, step: node.compute(
                 step_rows, optimizer, rows, gradient, state, learning_rate(step, trainers), donate=True
             ),
@@ -124,7 +138,7 @@ async def sparse_server(
     like = Ragged((no_rows, torch.zeros(1, dtype=torch.int64)))
 
     def load(step: int) -> Awaitable[SparseBatch] | None:
-        return node.compute(training.batch, node.rank, step, batch, servers) if step < steps else None
+        return node.compute(training.batch, node.rank, step, batch, servers, is_dense) if step < steps else None
 
     async def push_and_pull(gradients: Sequence[Tensor], ids: Sequence[Tensor], clock: int) -> tuple[Tensor, int]:
         """Push gradients and pull rows, both by server; return the rows, and the clock that all workers have
@@ -156,22 +170,26 @@ async def sparse_server(
             if shard is not None and saved:
                 state["table"] = shard.state_at_barrier
             if node.rank == 0 and node.evaluates(step):
-                state["parameters"] = await _read(node, hosts, training.test_ids, no_rows)
+                state["parameters"] = await _read(node, hosts, training.test_ids, no_rows, is_dense)
             node.commit(step, loss, {}, state, {"staleness": float(max(0, step - slowest))})
         if step < steps:
             if step == start or at_barrier:
                 rows, _ = await push_and_pull(nothing_to_push, samples.ids, step)
             loss, gradient = await node.compute(training.gradient, rows, samples, samples=samples.size)
             gradients = gradient.split([len(ids) for ids in samples.ids])
-    table = await _end(node, hosts, no_rows) if node.rank == 0 else Rows(no_ids, no_rows)
+    parts = await _end(node, hosts, no_rows) if node.rank == 0 else [Rows(no_ids, no_rows)]
     if service is not None:
         await service
-    return table
+    ids, rows = torch.cat([part.ids for part in parts]), torch.cat([part.rows for part in parts])
+    if is_dense and servers == 1:  # they are in order
+        return Rows(ids, rows)
+    ids, order = ids.sort()
+    return Rows(ids, rows[order])
 
 
-async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor) -> Tensor:
+async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_remainder: bool) -> Tensor:
     """Return the rows (k, width) of ids (k,), which may be many, without creating any."""
-    by_server, places = split_by_server(ids, len(hosts))
+    by_server, places = split_by_server(ids, len(hosts), by_remainder)
     rows = []
     for rank, wanted in zip(hosts, by_server, strict=True):
         for part in wanted.split(MAX_ROWS):
@@ -181,8 +199,8 @@ async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor) -> T
     return torch.cat([no_rows, *rows])[places]
 
 
-async def _end(node: Node, hosts: list[int], no_rows: Tensor) -> Rows:
-    """End all servers; return all rows that were touched."""
+async def _end(node: Node, hosts: list[int], no_rows: Tensor) -> list[Rows]:
+    """End all servers; return all rows that were touched, in parts."""
     like = Ragged((torch.empty(0, dtype=torch.int64), no_rows, torch.zeros(1, dtype=torch.int64)))
     parts = []
     for rank in hosts:
@@ -190,7 +208,6 @@ async def _end(node: Node, hosts: list[int], no_rows: Tensor) -> Rows:
         following = 1
         while following:
             _, (ids, rows, number) = await node.recv(rank, like, FINAL)
-            parts.append((ids, rows))
+            parts.append(Rows(ids, rows))
             following = int(number)
-    ids, order = torch.cat([ids for ids, _ in parts]).sort()
-    return Rows(ids, torch.cat([rows for _, rows in parts])[order])
+    return parts

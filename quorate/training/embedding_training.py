@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -12,11 +12,13 @@ from torch import Tensor
 from quorate.core.device_time import finish
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
+from quorate.tasks import Data
 from quorate.tasks.embeddings import Rows, SparseTask
-from quorate.tasks.embeddings.row_hashing import split_by_server
+from quorate.tasks.embeddings.row_hashing import find_distinct, split_by_server
 from quorate.tasks.partitions import Partition
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import TaskError, describe_exception, require_finite
+from quorate.training.stream_shards import StreamShards
 
 _EVALUATION_BATCH = 2_000  # samples
 
@@ -73,11 +75,16 @@ class SparseTraining:
     """Where gradients are computed."""
 
     def __init__(self, task: SparseTask, partition: Partition, size: int, rand: Rand) -> None:
-        self._shares = DataShards(task.train, partition, size, rand)
+        train = task.train
+        self._shares = (
+            DataShards(train, partition, size, rand) if isinstance(train, Data) else StreamShards(train, size)
+        )
         self.task, self.size, self.rand = task, size, rand
-        self.shards, self.weights = self._shares.shards, self._shares.weights
+        self.shards = self._shares.shards if isinstance(self._shares, DataShards) else []
+        """The indices of each worker's samples; none if they are streamed."""
+        self.weights = self._shares.weights
         self.layout = TableLayout(task.rows, task.width)
-        self.test_ids, self._test_x = torch.unique(task.test.x, return_inverse=True)
+        self.test_ids, self._test_x = find_distinct(task.test.x)
         """The ids of the rows that an evaluation needs, (t,), ascending."""
 
     def move_to(self, device: torch.device | str, *, model_only: bool = True) -> None:
@@ -92,12 +99,22 @@ class SparseTraining:
         """Return the initial values (n, width) of rows."""
         return self.task.initial(ids, self.rand.fold("model"))
 
-    def batch(self, rank: int, step: int, size: int | Literal["full"], servers: int) -> SparseBatch:
-        """Return a worker's batch of a step, counted from 0, with the samples of `Training.batch`."""
-        indices = self._shares.indices(rank, step, size)
-        ids, x = torch.unique(self.task.train.x[indices], return_inverse=True)
-        ids_by_server, places = split_by_server(ids, servers)
-        y = self.task.train.y[indices]
+    def batch(
+        self, rank: int, step: int, size: int | Literal["full"], servers: int, by_remainder: bool = False
+    ) -> SparseBatch:
+        """Return a worker's batch of a step, counted from 0: that of `Training.batch`, or the next streamed rows.
+
+        Args:
+            by_remainder: how rows are assigned to servers; see `split_by_server`.
+        """
+        if isinstance(self._shares, StreamShards):
+            x, y = self._shares.take(rank, step, size)
+        else:
+            assert isinstance(self.task.train, Data)
+            indices = self._shares.indices(rank, step, size)
+            x, y = self.task.train.x[indices], self.task.train.y[indices]
+        ids, x = find_distinct(x)
+        ids_by_server, places = split_by_server(ids, servers, by_remainder)
         return SparseBatch(ids_by_server, x if servers == 1 else places[x], y, len(y))
 
     def try_gradient(self, rank: int, step: int, batch: int | Literal["full"]) -> int:
@@ -134,7 +151,7 @@ class SparseTraining:
         Args:
             parameters: the rows (t, width) of `test_ids`, or all touched rows.
         """
-        rows = self._test_rows(parameters) if isinstance(parameters, Rows) else parameters
+        rows = look_up_rows(parameters, self.test_ids, self.initial) if isinstance(parameters, Rows) else parameters
         test = self.task.test
         try:
             outputs = torch.cat([self.task.model(rows, part) for part in self._test_x.split(_EVALUATION_BATCH)])
@@ -149,10 +166,12 @@ class SparseTraining:
         """Return `evaluate`, and no failures: one ends the run."""
         return self.evaluate(parameters), {}
 
-    def _test_rows(self, table: Rows) -> Tensor:
-        rows = self.initial(self.test_ids)
-        if len(table.ids):
-            place = torch.searchsorted(table.ids, self.test_ids).clamp_max(len(table.ids) - 1)
-            touched = table.ids[place] == self.test_ids
-            rows[touched] = table.rows[place[touched]]
-        return rows
+
+def look_up_rows(table: Rows, ids: Tensor, initial: Callable[[Tensor], Tensor]) -> Tensor:
+    """Return the rows (k, width) of ids (k,): those of a trained table, or `initial(ids)` for untouched ones."""
+    rows = initial(ids)
+    if len(table.ids):
+        place = torch.searchsorted(table.ids, ids).clamp_max(len(table.ids) - 1)
+        touched = table.ids[place] == ids
+        rows[touched] = table.rows[place[touched]]
+    return rows

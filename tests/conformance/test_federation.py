@@ -334,7 +334,7 @@ TASKS = {name: settings for name, (settings, _, _) in SETTINGS.items()} | {
 TASKS["script"] = {"file": "conforming_script.py"}
 TASKS["language_model"] = TASKS["language_model"] | {"layers": 1, "width": 8, "heads": 1}
 TASKS["tiny_gpt"] = TASKS["tiny_gpt"] | {"layers": 1, "width": 8, "heads": 1}
-NOT_FEDERATED = {"sparse_clicks", "vertical_table"}
+NOT_FEDERATED = {"sparse_clicks", "streamed_clicks", "vertical_table"}
 OWN_DATA = ["images", "language_model", "script", "text"]
 """With `table`, whose sites settle their encoding first, the tasks for data of one's own."""
 

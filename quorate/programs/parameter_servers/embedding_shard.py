@@ -13,6 +13,8 @@ from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree
 from quorate.programs.parameter_servers.embedding_table import EmbeddingTable
 from quorate.programs.parameter_servers.worker_clocks import WorkerClocks
+from quorate.tasks.embeddings.row_hashing import find_distinct
+from quorate.training.dense_table import DenseTable
 
 PUSH, PULL, READ, FINAL = 1, 2, 3, 4  # tags
 STEP, READ_ONLY, END = 0, 1, 2  # kinds of requests
@@ -57,7 +59,7 @@ class EmbeddingShard:
     def __init__(
         self,
         node: Node,
-        table: EmbeddingTable,
+        table: EmbeddingTable | DenseTable,
         update: Callable[[Tensor, Tensor, Tree, int], Awaitable[tuple[Tensor, Tree]]],
         *,
         weights: Mapping[int, float],
@@ -95,6 +97,7 @@ class EmbeddingShard:
                 self._workers.remove(departure.rank)
             await self._advance()
         await self._workers.all_sent()
+        del self._table  # before the result is assembled and saved
 
     async def _push(self, src: int, gradients: Tensor, ids: Tensor, clock: int) -> None:
         """Process a worker's gradients, of the rows that it pulled last, and its next pull."""
@@ -124,6 +127,7 @@ class EmbeddingShard:
         for clock in workers.advance():
             saved = self._node.should_checkpoint(clock)
             if saved:
+                self.state_at_barrier = {}  # so that two copies are never held
                 self.state_at_barrier = self._table.snapshot()
             if self._commits:
                 self._node.commit(clock, nan, {}, {"table": self.state_at_barrier} if saved else {})
@@ -156,7 +160,7 @@ def sum_gradients(updates: list[Gradients], weights: list[float]) -> Gradients:
     if len(updates) == 1:
         ((ids, gradients),) = updates
         return ids, gradients * weights[0]
-    ids, places = torch.unique(torch.cat([each for each, _ in updates]), return_inverse=True)
+    ids, places = find_distinct(torch.cat([each for each, _ in updates]))
     total = updates[0][1].new_zeros(len(ids), updates[0][1].shape[1])
     lengths = [len(each) for each, _ in updates]
     for (_, gradients), weight, at in zip(updates, weights, places.split(lengths), strict=True):

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from quorate.core import units
 from quorate.core.errors import RecipeError
@@ -17,12 +18,15 @@ from quorate.runs.report.run_record import RunRecord, load, names
 from quorate.runs.report.table import Cell, columns, describe_selection, results
 from quorate.runs.report.target import Target
 
+if TYPE_CHECKING:
+    import polars
+
 _LATEX = {each: f"\\{each}" for each in "&%$#_{}"} | {
     "\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "<": r"\textless{}",
     ">": r"\textgreater{}", "µ": r"\textmu{}", units.NOTHING: "--", "±": r"$\pm$",
 }  # fmt: skip
 _MARKDOWN = {"|": r"\|", "\\": r"\\", "*": r"\*", "_": r"\_", "<": "&lt;", "[": r"\[", "`": r"\`"}
-_FORMULA = re.compile(r"[\t\r\n]|[\s\0]*+[-=+@\uff0b\uff0d\uff1d\uff20]")  # also in full width, and after blanks
+_FORMULA = re.compile(r"[\t\r\n]|[\s\x00]*+[-=+@\uff0b\uff0d\uff1d\uff20]")  # also in full width, and after blanks
 
 
 def require_format(path: Path) -> None:
@@ -48,6 +52,11 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
 def as_text(cell: str) -> str:
     """Return a cell for CSV that a spreadsheet does not take for a formula, which can do anything."""
     return f"'{cell}" if _FORMULA.match(cell) else cell
+
+
+def as_text_column(cells: polars.Series) -> polars.Series:
+    """Return `as_text` of each cell of a column."""
+    return cells.str.replace(f"^(?:{_FORMULA.pattern})", "'${0}")
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, ClassVar
 
+import torch
+
+from quorate.core import limits
+from quorate.core.errors import RecipeError
+from quorate.programs.parameter_servers.embedding_table import initial_optimizer_state
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
+from quorate.tasks import Data
+from quorate.training.dense_table import count_row_bytes
 from quorate.training.embedding_training import SparseTraining
 from quorate.training.prepared import PreparedTask
+from quorate.training.stream_shards import require_batch
+
+if TYPE_CHECKING:
+    from quorate.runs.trace_sums import Forecast
 
 
 class Table(Replicated):
@@ -17,4 +29,56 @@ class Table(Replicated):
 
     def load(self, recipe: Recipe, task: Any, size: int, device: str) -> PreparedTask:
         """Partition the data among the ranks that train; the table is made row by row."""
+        if not isinstance(task.train, Data):
+            require_batch(recipe.tables["program"].get("batch", 1))
+            if recipe.tables["partition"] != {"name": "iid"}:
+                raise RecipeError(
+                    "each worker streams consecutive rows, which [partition] can't change", "leave out [partition]"
+                )
         return SparseTraining(task, recipe.partition, recipe.plan(size).trainers, recipe.rand)
+
+    def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
+        super().require_possible(recipe, training)
+        _require_memory(recipe, training, "a server's dense table", recipe.tables["program"].get("servers", 1))
+
+    def settled(
+        self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
+    ) -> tuple[Recipe, dict[str, Any]]:
+        if simulated:
+            _require_memory(recipe, training, "the dense tables of all simulated servers", 1)
+        return super().settled(recipe, size, training, simulated=simulated)
+
+    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        """Parse all streamed rows, of which a run finds a bad one only when it gets there."""
+        train = training.task.train
+        if isinstance(train, Data):
+            return []
+        clicks = sum(int(piece.y.sum()) for piece in train.read(0, len(train)))
+        return [("data", f"all {len(train):,} training rows are valid; {clicks:,} of them are clicks")]
+
+    def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        return super().forecast(_with_sparse_storage(recipe), size, training)
+
+    def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        return super().forecast_step(_with_sparse_storage(recipe), size, training)
+
+
+def _is_dense(recipe: Recipe) -> bool:
+    return bool(recipe.tables["program"].get("storage") == "dense")
+
+
+def _with_sparse_storage(recipe: Recipe) -> Recipe:
+    """Return a recipe that sends as much, but does not allocate the whole table for a few steps."""
+    if not _is_dense(recipe):
+        return recipe
+    return replace(recipe, tables={**recipe.tables, "program": {**recipe.tables["program"], "storage": "sparse"}})
+
+
+def _require_memory(recipe: Recipe, training: PreparedTask, what: str, parts: int) -> None:
+    """Refuse a dense table of which one of so many parts does not fit into this machine's memory."""
+    if not (_is_dense(recipe) and isinstance(training, SparseTraining)):
+        return
+    like = training.initial(torch.empty(0, dtype=torch.int64))
+    row = count_row_bytes(like, initial_optimizer_state(recipe.program.keywords["optimizer"], like))
+    if problem := limits.describe_shortage(what, row * training.layout.rows / parts):
+        raise RecipeError(problem, 'storage = "sparse" in [program], or fewer `bits` in [task]')

@@ -5,9 +5,9 @@ Only touched rows are ever held in memory. The counterpart of `quorate.tasks.Tas
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -29,6 +29,21 @@ class Rows(NamedTuple):
     rows: Tensor
 
 
+class SampleStream(Protocol):
+    """Training data that stay in their files, because they may be larger than memory."""
+
+    def __len__(self) -> int: ...
+
+    def read(self, start: int, stop: int) -> Iterator[Data]:
+        """Yield the samples from `start` to before `stop` in pieces; raise a `DataError` if one is not valid."""
+
+    def digest(self) -> str | None:
+        """Return a digest by which changed data are noticed."""
+
+    def require_all(self) -> None:
+        """Refuse data of which this machine lacks a part."""
+
+
 @dataclass(frozen=True)
 class SparseTask:
     """An embedding table, a model on the rows that samples touch, the data, and metrics.
@@ -43,6 +58,8 @@ class SparseTask:
         test: test data, for evaluation only.
         metrics: name -> (output, y) -> float over the whole test set.
         l2: adds l2/2 * |row|^2 to every worker's loss for each row that its batch touches.
+        settled: settings that followed from the data, and are stored with a run.
+        notes: what was assumed or left out.
 
     Raises:
         DataError: if x does not hold ids.
@@ -53,21 +70,22 @@ class SparseTask:
     initial: Callable[[Tensor, Rand], Tensor]
     model: Callable[[Tensor, Tensor], Tensor]
     loss: Callable[[Tensor, Tensor], Tensor]
-    train: Data
+    train: Data | SampleStream
     test: Data
     metrics: Mapping[str, Callable[[Tensor, Tensor], float]] = field(default_factory=dict)
     l2: float = 0.0
+    settled: Mapping[str, Any] = field(default_factory=dict)
+    notes: Sequence[str] = ()
 
     workload: ClassVar[str] = "table"
     """See `quorate.tasks.Task`."""
     called: ClassVar[str] = "an embedding table"
     program: ClassVar[str] = "sparse_server"
     """One that trains it."""
-    settled: ClassVar[Mapping[str, Any]] = {}
-    notes: ClassVar[Sequence[str]] = ()
 
     def __post_init__(self) -> None:
-        for name, x in (("training", self.train.x), ("test", self.test.x)):
+        parts = {"training": self.train, "test": self.test}
+        for name, x in ((name, part.x) for name, part in parts.items() if isinstance(part, Data)):
             if x.dtype != torch.int64 or x.dim() != 2:
                 raise DataError(f"the {name} samples must be ids, int64 (n, fields), got {x.dtype} {tuple(x.shape)}")
             if x.numel() and (int(x.min()) < 0 or int(x.max()) >= self.rows):

@@ -23,7 +23,7 @@ _MEAN = _UNIFORMS * (_RANGE - 1) / 2
 _DEVIATION = math.sqrt(_UNIFORMS * (_RANGE**2 - 1) / 12)
 
 
-def _mix(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def mix64(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Apply mix64, in place."""
     for shift, factor in zip((30, 27), _FACTORS, strict=True):
         z ^= z >> np.uint64(shift)
@@ -33,7 +33,7 @@ def _mix(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def _numbers(ids: Tensor, seed: int) -> NDArray[np.uint64]:
-    return _mix(ids.numpy().view(np.uint64) + np.uint64((seed * _STEP + _STEP) % (1 << 64)))
+    return mix64(ids.numpy().view(np.uint64) + np.uint64((seed * _STEP + _STEP) % (1 << 64)))
 
 
 def hash_ids(ids: Tensor, seed: int) -> Tensor:
@@ -54,25 +54,45 @@ def hashed_normal(ids: Tensor, columns: int, rand: Rand) -> Tensor:
         ids: (n,), int64, on the CPU.
     """
     steps = np.arange(1, columns + 1, dtype=np.uint64) * np.uint64(_STEP)
-    z = _mix(_numbers(ids, rand.seed)[:, None] + steps)
+    z = mix64(_numbers(ids, rand.seed)[:, None] + steps)
     total = (z & np.uint64(_RANGE - 1)).astype(np.float64)
     for part in range(1, _UNIFORMS):
         total += (z >> np.uint64(16 * part)) & np.uint64(_RANGE - 1)
     return torch.from_numpy(((total - _MEAN) / _DEVIATION).astype(np.float32))
 
 
-def split_by_server(ids: Tensor, servers: int) -> tuple[tuple[Tensor, ...], Tensor]:
+def find_distinct(ids: Tensor) -> tuple[Tensor, Tensor]:
+    """Return `torch.unique(ids, return_inverse=True)` of ids that are not negative, several times faster.
+
+    Each id is packed with its position into one number, because numpy sorts numbers much faster than indices.
+    """
+    flat, shift = ids.numpy().reshape(-1), ids.numel().bit_length()
+    if not len(flat) or int(flat.max()).bit_length() + shift > 63:
+        distinct, inverse = torch.unique(ids, return_inverse=True)
+        return distinct, inverse
+    keys = flat << shift
+    keys |= np.arange(len(flat))
+    keys.sort()
+    ordered, places = keys >> shift, np.empty(len(flat), np.int64)
+    starts = np.append(0, np.flatnonzero(ordered[1:] != ordered[:-1]) + 1)
+    keys &= (1 << shift) - 1
+    places[keys] = np.repeat(np.arange(len(starts)), np.diff(starts, append=len(flat)))
+    return torch.from_numpy(ordered[starts]), torch.from_numpy(places).view(ids.shape)
+
+
+def split_by_server(ids: Tensor, servers: int, by_remainder: bool = False) -> tuple[tuple[Tensor, ...], Tensor]:
     """Assign each row to one of the servers.
 
     Args:
         ids: (n,), int64, ascending.
+        by_remainder: the server is the id modulo the number of servers, instead of its hash.
 
     Returns:
         Each server's ids, ascending, and the position (n,) of each id in their concatenation.
     """
     if servers == 1:
         return (ids,), torch.arange(len(ids))
-    server = hash_ids(ids, _SERVER) % servers
+    server = (ids if by_remainder else hash_ids(ids, _SERVER)) % servers
     order = torch.argsort(server, stable=True)
     places = torch.empty_like(order)
     places[order] = torch.arange(len(ids))

@@ -10,6 +10,7 @@ import torch
 
 import quorate
 from quorate.core import registry
+from quorate.core.errors import RecipeError
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.models.pretrained import options_of
@@ -70,7 +71,12 @@ def data(tmp_path_factory):
 
 
 def test_every_task_is_covered():
-    assert set(registry.names("task")) == SETTINGS.keys() | WITHOUT_FILES
+    assert set(registry.names("task")) == SETTINGS.keys() | WITHOUT_FILES | {"streamed_clicks"}
+
+
+def test_streamed_files_are_refused_at_a_site(data):
+    with guard_data(DataRules(data)), pytest.raises(RecipeError, match="is not for federations"):
+        load(data, {"name": "streamed_clicks", "file": "ward.csv"})
 
 
 @pytest.mark.integration
@@ -137,6 +143,7 @@ def test_only_known_places_open_files_or_list_folders():
             "columns/files.py",
             "columns/workbook_process.py",
             "columns/sheet_markup.py",
+            "streaming/parsing.py",
         ),  # after `open_file`
         *("columns/tables.py", "data/labelled_files.py", "vision/decoding.py"),  # ask the gate for each file
         "language/documents.py",  # likewise

@@ -272,6 +272,14 @@ TASKS = {
     "digits": Kind(0.6, _NONE, {"hidden": one(2)}),
     "digits_cnn": Kind(0.3, _NONE, {}),
     "sparse_clicks": Kind(0.5, (("clicks", ".csv"),), _CLICKS, _CRITEO, trains=False),
+    "streamed_clicks": Kind(
+        0,  # refused at any site before it reads a file
+        (("clicks", ".csv"),),
+        _CLICKS
+        | {"test_rows": one(None, 2), "label": one(None, "Label")}
+        | {name: one(None, ["I1"]) for name in ("numbers", "categories", "ignore", "columns")},
+        trains=False,
+    ),
     "script": Kind(
         0.5,
         _NONE,

@@ -1,0 +1,131 @@
+"""Predictions of a run of `streamed_clicks` for a file of any size, which is read and written block by block."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import polars as pl
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor
+
+from quorate.core.errors import DataError, RunError
+from quorate.core.files import require_replaceable, typed, write_atomically
+from quorate.runs import run_folder
+from quorate.runs.report.table_file import as_text_column
+from quorate.tasks.clicks import log_loss
+from quorate.tasks.embeddings import Rows
+from quorate.tasks.embeddings.row_hashing import find_distinct
+from quorate.tasks.sparse_clicks import initial_rows
+from quorate.tasks.streamed_clicks import compute_log_odds
+from quorate.tasks.streaming.columns import KEY, Schema, read_layout
+from quorate.tasks.streaming.parsing import BlockParser, Samples
+from quorate.tasks.streaming.stream import read_samples
+from quorate.training.embedding_training import look_up_rows
+
+_BINS, _LARGEST_LOG_ODDS = 1 << 18, 16.0  # of the histogram from which the AUC is computed
+
+
+class RunningMeasures:
+    """The log loss and the AUC of any number of rows, in fixed memory; log odds within about 0.0001 count as ties."""
+
+    def __init__(self) -> None:
+        self.rows, self._loss = 0, 0.0
+        self._counts = np.zeros((2, _BINS), np.int64)
+
+    def add(self, log_odds: Tensor, y: Tensor | None) -> None:
+        """Count rows (n,), whose labels may be unknown."""
+        self.rows += len(log_odds)
+        if y is not None:
+            self._loss += log_loss(log_odds, y) * len(y)
+            bins = ((log_odds.double() / _LARGEST_LOG_ODDS + 1) * _BINS / 2).clamp(0, _BINS - 1).long()
+            np.add.at(self._counts, (y.long().numpy(), bins.numpy()), 1)
+
+    def compute(self) -> dict[str, float]:
+        """Return the measures: none without labels, and no AUC without both classes."""
+        from sklearn.metrics import roc_auc_score
+
+        labels, bins = self._counts.nonzero()
+        found = {"log_loss": self._loss / self.rows} if len(labels) else {}
+        if 0 < labels.sum() < len(labels):
+            found["auc"] = float(roc_auc_score(labels, bins, sample_weight=self._counts[labels, bins]))
+        return found
+
+
+class ClickModel:
+    """The trained table of a run of `streamed_clicks`; its training files are not needed.
+
+    Raises:
+        QuorateError: If the run has not finished, or its parameters can't be read.
+    """
+
+    def __init__(self, run: Path) -> None:
+        self._run, self._facts = run, run_folder.read(run)
+        if self._facts["status"] != "finished":
+            raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {typed(run)}")
+        self._recipe = run_folder.recipe_of(run)
+        task, path = self._recipe.tables["task"], run / "parameters.safetensors"
+        self._schema = Schema(task["label"], *(tuple(task[key]) for key in ("numbers", "categories", "columns")))
+        self._bits, factors = task["bits"], task["factors"] if task["model"] == "factorisation_machine" else 0
+        rand = self._recipe.rand.fold("model")
+        # Every batch touches the bias, so that its initial value is never used.
+        self._initial = partial(initial_rows, rand=rand, bits=self._bits, factors=factors, bias=0.0)
+        try:
+            self._table = Rows(**load_file(path))
+        except (SafetensorError, OSError, TypeError) as error:
+            raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be cut short") from error
+        ids, rows = self._table
+        if ids.dim() != 1 or rows.shape != (len(ids), 1 + factors) or ids[-1:].tolist() != [2**self._bits]:
+            raise DataError(f"`{path}` does not fit the task's table", "was the task changed since the run?")
+
+    def read(self, path: Path) -> Iterator[Samples]:
+        """Return the blocks of a file with the features of the training data, and perhaps labels.
+
+        Raises:
+            DataError: If it can't be read, lacks a column or, when that is reached, has a row that is not valid.
+        """
+        layout = read_layout(path, self._schema)
+        parser = BlockParser(layout, self._schema, self._bits, for_prediction=True)
+        return read_samples(parser, layout.offset, layout.line)
+
+    def read_test_data(self, data: Path | None) -> Iterator[Samples]:
+        """Return the test rows of the run, from its own data folder unless another is given."""
+        folder = data or (Path(self._facts["data"]) if self._facts["data"] else None)
+        test = self._recipe.training(int(self._facts["workers"]), folder).task.test
+        return iter([Samples(test.x.numpy(), test.y.numpy(), None)])
+
+    def predict(self, blocks: Iterable[Samples], measures: RunningMeasures) -> Iterator[str]:
+        """Yield CSV in pieces: the probability of a click for each row, after its `id` if the rows have one.
+
+        Raises:
+            DataError: If there are no rows.
+        """
+        for x, y, keys in blocks:
+            if not len(x):
+                continue
+            ids, places = find_distinct(torch.from_numpy(x))
+            log_odds = compute_log_odds(look_up_rows(self._table, ids, self._initial), places)
+            columns = {} if keys is None else {KEY: as_text_column(keys)}
+            frame = pl.DataFrame(columns | {"probability": pl.Series(log_odds.sigmoid().numpy())})
+            yield frame.write_csv(include_header=not measures.rows)
+            measures.add(log_odds, None if y is None else torch.from_numpy(y))
+        if not measures.rows:
+            raise DataError("there are no rows to predict from", "give a file with one row a line")
+
+
+def write_predictions(path: Path, pieces: Iterable[str]) -> None:
+    """Write pieces of CSV to a file, which stays as it was if one of them fails.
+
+    Raises:
+        QuorateError: If the file is not a `.csv` file, or can't be written.
+    """
+    if path.suffix != ".csv":
+        raise DataError(
+            f"streamed predictions are written as CSV, not to `{path}`", f"--out {typed(path.with_suffix('.csv'))}"
+        )
+    require_replaceable(path)
+    write_atomically(path, (piece.encode() for piece in pieces))

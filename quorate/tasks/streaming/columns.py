@@ -1,0 +1,177 @@
+"""The columns of a click log: its separator and header, and which columns are label, numbers and categories."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from quorate.core.errors import DataError, RecipeError, suggestion
+from quorate.tasks.readers.click_logs import CATEGORIES, COUNTS, MAX_FIELDS
+from quorate.tasks.readers.lines import excerpt
+from quorate.tasks.readers.tables import SEPARATORS, normal
+from quorate.tasks.streaming.blocks import read_blocks
+
+CRITEO = ("label", *COUNTS, *CATEGORIES)
+KEY = "id"
+_LABELS = ("label", "click", "clicked", "is_click")
+_SAMPLE = 50  # lines in which the separator and the header are searched
+
+
+@dataclass(frozen=True)
+class Schema:
+    """What the columns of click logs mean; capitals, blanks and punctuation in their names make no difference.
+
+    Args:
+        label: The column with 1 for a click and 0 for none.
+        numbers: The columns whose values are binned.
+        categories: The columns whose values are hashed as they are written.
+        columns: The names of all columns of files without a header; () for Criteo's.
+    """
+
+    label: str
+    numbers: tuple[str, ...]
+    categories: tuple[str, ...]
+    columns: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How one file is written.
+
+    Args:
+        path: The file.
+        separator: The character between cells.
+        names: The names of all columns.
+        offset: The number of bytes before the first row.
+        line: The number of the line at that offset, counted from 1.
+        titles: The number of lines with text that were left out above the header or the first row.
+    """
+
+    path: Path
+    separator: str
+    names: tuple[str, ...]
+    offset: int
+    line: int
+    titles: int
+
+    def has(self, name: str) -> bool:
+        """Return whether the file has a column."""
+        return normal(name) in map(normal, self.names)
+
+    def place(self, name: str) -> int:
+        """Return the position of a column.
+
+        Raises:
+            DataError: If the file has no such column, or several.
+        """
+        places = [place for place, each in enumerate(self.names) if normal(each) == normal(name)]
+        if not places:
+            raise DataError(f"`{self.path}` has no column `{name}`", suggestion(name, self.names))
+        if len(places) > 1:
+            raise DataError(f"`{self.path}` has {len(places)} columns named `{name}`", "rename all but one of them")
+        return places[0]
+
+
+def split_line(line: str, separator: str) -> list[str]:
+    """Return the cells of a line, without quotation marks and blanks around them."""
+    cells = line.split(separator)
+    if '"' in line:
+        with suppress(csv.Error):
+            cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+    return [cell.strip(" \r") for cell in cells]
+
+
+def read_layout(path: Path, schema: Schema) -> Layout:
+    """Find the separator and the header of a file, which is the first line that names the label or all features.
+
+    Raises:
+        DataError: If the file is empty, or has neither a header nor the columns of a file without one.
+    """
+    start = b""
+    with closing(read_blocks(path)) as blocks:
+        while start.count(b"\n") < _SAMPLE and (block := next(blocks, b"")):
+            start += block
+    lines, offset = list[tuple[int, int, int, str]](), 0  # number, offset, length in bytes, text
+    for number, raw in enumerate(start.split(b"\n", _SAMPLE)[:-1], 1):
+        text, mark = raw.decode("utf-8-sig", "replace"), 3 * raw.startswith(b"\xef\xbb\xbf")
+        if text.strip(f'{SEPARATORS} \r"') and not re.fullmatch(r'"?sep=.?"?[,;\t|]*\r?', text):
+            lines.append((number, offset + mark, len(raw) + 1 - mark, text))
+        offset += len(raw) + 1
+    if not lines:
+        raise DataError(f"`{path}` has no rows", "give a file with one row a line")
+    separator = max(SEPARATORS, key=lambda each: _rate_separator([text for *_, text in lines], each))
+    rows = [split_line(text, separator) for *_, text in lines]
+    labels = set(map(normal, [schema.label] if schema.label else _LABELS))
+    features = set(map(normal, schema.numbers + schema.categories))
+    for titles, ((number, offset, length, _), cells) in enumerate(zip(lines, rows, strict=True)):
+        names = set(map(normal, cells))
+        if (len(names - {""}) > 1 and names & labels) or 2 * len(names & features) > len(features):
+            return Layout(path, separator, tuple(cells), offset + length, number + 1, titles)
+    titles = next((place for place, cells in enumerate(rows) if not _is_title(cells)), 0)
+    number, offset, _, text = lines[titles]
+    width = Counter(map(len, rows[titles:])).most_common(1)[0][0]
+    columns = schema.columns or CRITEO
+    if width == len(columns) + 1 and not any(cells[-1] for cells in rows[titles:]):  # each line ends with a separator
+        columns = (*columns, "")
+    unlabelled = tuple(name for name in columns if normal(name) not in labels)
+    if len(unlabelled) < len(columns) and width in (len(columns), len(unlabelled)):
+        return Layout(path, separator, columns if width == len(columns) else unlabelled, offset, number, titles)
+    wanted = f"`{schema.label}`" if schema.label else "`label` or `click`"
+    raise DataError(
+        f"`{path}` has no header with a column {wanted}: line {number} is {excerpt(text)}, with {width} columns",
+        'label = "NAME" in [task]; without a header, name all columns: columns = ["label", "site", ...]',
+    )
+
+
+def _rate_separator(lines: Sequence[str], separator: str) -> tuple[int, int]:
+    """Return how many lines have the most common number of cells, unless that is 1, and this number."""
+    width, count = Counter(len(split_line(line, separator)) for line in lines).most_common(1)[0]
+    return (count if width > 1 else 0), width
+
+
+def _is_title(cells: Sequence[str]) -> bool:
+    filled = [cell for cell in cells if cell]
+    return len(filled) == 1 and any(character.isalpha() for character in filled[0])
+
+
+def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tuple[Schema, list[str]]:
+    """Decide from the first file what the settings leave open.
+
+    Args:
+        ignore: The columns that are no features.
+
+    Returns:
+        The whole schema, and the names of the columns that are not used.
+
+    Raises:
+        QuorateError: If a column is missing or has two roles, or there are no features or too many.
+    """
+    labels = [given.label] if given.label else [name for name in _LABELS if layout.has(name)]
+    if len(labels) > 1:
+        raise DataError(f"`{layout.path}` has the columns {' and '.join(labels)}", f'label = "{labels[0]}" in [task]')
+    label = labels[0] if labels else _LABELS[0]
+    named = Counter(layout.place(name) for name in (label, *given.numbers, *given.categories, *ignore))
+    if twice := [layout.names[place] for place, count in named.items() if count > 1]:
+        raise RecipeError(
+            f"the column `{twice[0]}` is named twice in `label`, `numbers`, `categories` and `ignore`", "name it once"
+        )
+    free = [name for place, name in enumerate(layout.names) if place not in named and normal(name) not in ("", KEY)]
+    schema = replace(given, label=label)
+    if not given.categories:
+        is_criteo = not given.numbers and all(layout.has(name) for name in COUNTS)
+        counts = [name for name in free if is_criteo and normal(name) in map(normal, COUNTS)]
+        categories = tuple(name for name in free if name not in counts)
+        schema = replace(schema, numbers=(*given.numbers, *counts), categories=categories)
+    features = schema.numbers + schema.categories
+    if not 1 <= len(features) <= MAX_FIELDS:
+        raise DataError(
+            f"`{layout.path}` has {len(features)} columns with features; 1 to {MAX_FIELDS} are supported",
+            'categories = ["site", ...] in [task]',
+        )
+    used = set(map(normal, (label, *features)))
+    return schema, [name or "one without a name" for name in layout.names if normal(name) not in used]

@@ -1,0 +1,193 @@
+"""A block of lines as samples: polars splits the cells, which are then checked and hashed column by column.
+
+A block that polars refuses, or would pad, is split line by line instead, which finds the line that is wrong.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import polars as pl
+from numpy.typing import NDArray
+
+from quorate.core.errors import DataError
+from quorate.tasks.readers.lines import excerpt
+from quorate.tasks.readers.tables import MISSING, normal
+from quorate.tasks.streaming.blocks import LINE_FEED, find_rows
+from quorate.tasks.streaming.columns import KEY, Layout, Schema, split_line
+from quorate.tasks.streaming.hashing import hash_name, hash_numbers, hash_texts
+
+_LABELS = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0}
+_THOUSANDS = r"^-?[1-9]\d{0,2}[%s]\d{3}$"
+
+
+class Samples(NamedTuple):
+    """The rows of a block.
+
+    Args:
+        x: (n, features + 1), the ids of their features in the order of the columns' names, and last that of the bias.
+        y: (n,), 1 for a click and 0 for none; None if the file has no labels.
+        keys: (n,), the column `id`; None if there is none, or it was not asked for.
+    """
+
+    x: NDArray[np.int64]
+    y: NDArray[np.float32] | None
+    keys: pl.Series | None
+
+
+class BlockParser:
+    """Parses the blocks of one file.
+
+    Args:
+        bits: Features are hashed to ids below 2**bits, which is the id of the bias.
+        for_prediction: Whether the label may be missing, and the column `id` is returned.
+
+    Raises:
+        DataError: If the file lacks a column of the schema.
+    """
+
+    def __init__(self, layout: Layout, schema: Schema, bits: int, *, for_prediction: bool = False) -> None:
+        self.layout, self._bits = layout, bits
+        numbers, categories = sorted(schema.numbers, key=normal), sorted(schema.categories, key=normal)
+        self._numbers, self._categories = list(map(layout.place, numbers)), list(map(layout.place, categories))
+        self._seeds = np.array([hash_name(name) for name in numbers + categories])[:, None]
+        self._label = None if for_prediction and not layout.has(schema.label) else layout.place(schema.label)
+        self._key = layout.place(KEY) if for_prediction and layout.has(KEY) else None
+
+    def parse(self, block: bytes, line: int) -> Samples:
+        """Return the samples of a block, without its blank lines.
+
+        Args:
+            line: The number of its first line.
+
+        Raises:
+            DataError: With the file and the line of a row that is not valid.
+        """
+        is_row = find_rows(block, self.layout.separator)
+        lines = line + np.flatnonzero(is_row)
+        x = np.empty((len(lines), len(self._seeds) + 1), np.int64)
+        if not len(lines):
+            return Samples(x, None if self._label is None else np.empty(0, np.float32), None)
+        if not is_row.all():
+            text = np.frombuffer(block, np.uint8)
+            block = text[np.repeat(is_row, np.diff(np.flatnonzero(text == LINE_FEED), prepend=-1))].tobytes()
+        cells = self._split(block, len(lines)) or self._split_line_by_line(block, lines)
+        y = None if self._label is None else self._read_labels(cells[self._label], self._label, lines)
+        hashes, count = np.empty((len(self._seeds), len(lines)), np.uint64), len(self._numbers)
+        for field, place in enumerate(self._numbers):
+            hashes[field] = hash_numbers(self._read_numbers(cells[place], place, lines), self._seeds[field])
+        if self._categories:
+            texts = pl.concat([cells[place] for place in self._categories])
+            if b" " in block:
+                texts = texts.str.strip_chars(" ")
+            if not block.isascii():  # macOS writes accents as characters of their own
+                texts = texts.str.normalize("NFC")
+            if b"." in block:  # pandas writes whole numbers as `12.0` if their column has missing values
+                texts = texts.str.replace(r"^(-?\d+)\.0$", "${1}")
+            hashes[count:] = hash_texts(texts, self._seeds[count:])
+        hashes &= np.uint64((1 << self._bits) - 1)
+        x[:, :-1], x[:, -1] = hashes.view(np.int64).T, 1 << self._bits
+        return Samples(x, y, None if self._key is None else cells[self._key].str.strip_chars(" "))
+
+    def _split(self, block: bytes, rows: int) -> list[pl.Series] | None:
+        """Return the columns as polars reads them; None if it refuses them, or a line may have other cells."""
+        separator, width = self.layout.separator, len(self.layout.names)
+        text, has_quotes = np.frombuffer(block, np.uint8), b'"' in block
+        separates = text == ord(separator)
+        if has_quotes:
+            is_quoted = np.logical_xor.accumulate(text == ord('"'))
+            if is_quoted[text == LINE_FEED].any() or f'{separator} "'.encode() in block:
+                return None
+            separates &= ~is_quoted
+        if np.count_nonzero(separates) != rows * (width - 1):  # polars refuses long rows, so that none is short
+            return None
+        numeric = {*self._numbers, self._label} - {self._key}
+        for typed in (numeric, set()) if separator != ";" else (set(),):  # after semicolons, a point is ambiguous
+            schema = {str(place): pl.Float64 if place in typed else pl.String for place in range(width)}
+            try:
+                frame = pl.read_csv(
+                    block,
+                    has_header=False,
+                    separator=separator,
+                    quote_char='"' if has_quotes else None,
+                    schema=schema,
+                    truncate_ragged_lines=False,
+                )
+            except pl.exceptions.PolarsError:
+                continue
+            return frame.get_columns() if len(frame) == rows else None
+        return None
+
+    def _split_line_by_line(self, block: bytes, lines: NDArray[np.int64]) -> list[pl.Series]:
+        separator, width, rows = self.layout.separator, len(self.layout.names), []
+        for line, raw in zip(lines.tolist(), block.split(b"\n"), strict=False):
+            try:
+                text = raw.decode()
+            except UnicodeDecodeError as error:
+                raise self._refuse(line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8") from error
+            cells = split_line(text, separator)
+            if text.count('"') % 2 and split_line(f"{text}{separator}", separator)[-1]:
+                raise self._refuse(line, "opens a quotation that it does not close", "write each row in one line")
+            if len(cells) < width or any(cells[width:]):
+                raise self._refuse(
+                    line,
+                    f"has {len(cells)} columns instead of {width}: {excerpt(text)}",
+                    "correct or delete the line; write quotation marks around cells that hold the separator",
+                )
+            rows.append(cells[:width])
+        return pl.DataFrame(rows, dict.fromkeys(map(str, range(width)), pl.String), orient="row").get_columns()
+
+    def _read_labels(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> NDArray[np.float32]:
+        """Return labels as 0 and 1; -1 is no click either."""
+        refuse = self._make_refusal(cells, place, lines)
+        values = self._to_floats(cells, _LABELS, refuse).to_numpy()
+        refuse((values != 0) & (np.abs(values) != 1), "neither 0 nor 1", "correct or delete the line")
+        return (values == 1).astype(np.float32)
+
+    def _read_numbers(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return numbers, with NaN for missing ones."""
+        refuse = self._make_refusal(cells, place, lines)
+        parsed = self._to_floats(cells, dict.fromkeys(MISSING, np.nan), refuse)
+        values: NDArray[np.float64] = parsed.to_numpy()
+        wrong = np.isinf(values)
+        if parsed is not cells:
+            wrong |= (parsed.is_null() & cells.is_not_null()).to_numpy()
+        refuse(wrong, "not a finite number", "correct the line, or name the column in `categories` of [task]")
+        return values
+
+    def _to_floats(self, cells: pl.Series, words: Mapping[str, float], refuse: Refusal) -> pl.Series:
+        """Return cells as numbers, with null for those that are neither numbers nor one of some lower-case words."""
+        if cells.dtype != pl.String:
+            return cells
+        text = cells.str.strip_chars()
+        if self.layout.separator != ",":
+            ambiguous = text.str.contains(_THOUSANDS % ("." if self.layout.separator == ";" else ","))
+            refuse(
+                ambiguous.fill_null(False).to_numpy(),
+                "ambiguous: the mark may separate thousands or decimals",
+                "save the file with commas between cells, decimal points and no marks between thousands",
+            )
+            text = text.str.replace(",", ".", literal=True)
+        values = text.cast(pl.Float64, strict=False)
+        if values.null_count() == text.null_count():
+            return values
+        return values.fill_null(text.str.to_lowercase().replace_strict(words, default=None, return_dtype=pl.Float64))
+
+    def _make_refusal(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> Refusal:
+        def refuse(wrong: NDArray[np.bool_], what: str, hint: str) -> None:
+            if wrong.any():
+                row = int(wrong.argmax())
+                cell = excerpt(f"{cells[row]:g}" if isinstance(cells[row], float) else cells[row] or "")
+                column = excerpt(self.layout.names[place])
+                raise self._refuse(int(lines[row]), f"has {cell} as {column}, which is {what}", hint)
+
+        return refuse
+
+    def _refuse(self, line: int, wrong: str, hint: str) -> DataError:
+        return DataError(f"`{self.layout.path}`: line {line} {wrong}", hint)
+
+
+Refusal = Callable[[NDArray[np.bool_], str, str], None]
+"""Raises a `DataError` for the first marked cell of a column, if there is one: (marks, what the cell is, hint)."""

@@ -1,0 +1,110 @@
+"""One server's share of an embedding table, allocated whole: memory is fixed from the start, and no lookup probes.
+
+A row and the optimizer's state of it lie side by side, so that they cost one cache miss. An untouched row has
+all bits set, which is a NaN that no computation returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.core.trees import Tree, branch, leaf, leaves, nest
+
+_SCANNED = 1 << 18  # rows that are searched for touched ones at a time
+
+
+class DenseTable:
+    """The rows whose ids leave one remainder modulo the number of servers, with the methods of `EmbeddingTable`.
+
+    Args:
+        initial: ids (k,) -> the first values (k, width) of rows.
+        initial_state: The optimizer's state of a row before its first gradient; see `EmbeddingTable`.
+        ids: The ids of all rows of this server.
+        saved: A `snapshot` to restore.
+    """
+
+    def __init__(
+        self, initial: Callable[[Tensor], Tensor], initial_state: Tree, ids: range, saved: Tree | None = None
+    ) -> None:
+        self._initial, self._range = initial, ids
+        self._like = initial(torch.empty(0, dtype=torch.int64))
+        self._initial_state = {name: tensor for name, tensor in leaves(initial_state) if tensor.dim()}
+        self._scalars: dict[str, Tensor] | None = None  # the state of the whole table; None before the first step
+        size = count_row_bytes(self._like, initial_state)
+        self._records = np.full(len(ids) * size, 0xFF, np.uint8).view(f"V{size}")
+        self._marker = np.dtype(f"i{self._like.element_size()}")
+        if saved:
+            self.write(self.touch(leaf(saved, "ids")), leaf(saved, "rows"), branch(saved, "state"))
+
+    @property
+    def ids(self) -> Tensor:
+        """The ids of the touched rows (n,), ascending."""
+        found = [
+            start + np.flatnonzero(~self._is_untouched(self._records[start : start + _SCANNED]))
+            for start in range(0, len(self._records), _SCANNED)
+        ]
+        places = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *found]))
+        return places.mul_(self._range.step).add_(self._range.start)
+
+    def read(self, ids: Tensor) -> Tensor:
+        """Return rows (k, width) without creating any."""
+        records = self._records.take(self._place(ids).numpy())
+        rows, missing = self._unpack(records)[0], torch.from_numpy(np.flatnonzero(self._is_untouched(records)))
+        if len(missing):
+            rows[missing] = self._initial(ids[missing])
+        return rows
+
+    def touch(self, ids: Tensor) -> Tensor:
+        """Return the places (k,) of rows with distinct ids (k,); untouched ones get their initial values."""
+        places = self._place(ids)
+        new = np.flatnonzero(self._is_untouched(self._records.take(places.numpy())))
+        if len(new):
+            state = [tensor.expand(len(new), -1) for tensor in self._initial_state.values()]
+            self._store(places.numpy()[new], [self._initial(torch.from_numpy(ids.numpy()[new])), *state])
+        return places
+
+    def at(self, places: Tensor) -> tuple[Tensor, Tree]:
+        """Return the rows (k, width) at places, and the optimizer's state of them, as copies."""
+        rows, *state = self._unpack(self._records.take(places.numpy()))
+        if self._scalars is None:
+            return rows, {}
+        scalars = {name: tensor.clone() for name, tensor in self._scalars.items()}
+        return rows, nest(scalars | dict(zip(self._initial_state, state, strict=True)))
+
+    def write(self, places: Tensor, rows: Tensor, state: Tree) -> None:
+        """Write rows, and the optimizer's state of them, to places."""
+        tensors = dict(leaves(state))
+        self._scalars = {name: tensor for name, tensor in tensors.items() if not tensor.dim()}
+        self._store(places.numpy(), [rows, *(tensors[name] for name in self._initial_state)])
+
+    def snapshot(self) -> Tree:
+        """Return all touched rows and their state, as copies."""
+        ids = self.ids
+        rows, state = self.at(self._place(ids))
+        return {"ids": ids, "rows": rows, "state": state}
+
+    def _place(self, ids: Tensor) -> Tensor:
+        return ids if self._range.step == 1 else ids // self._range.step
+
+    def _is_untouched(self, records: np.ndarray) -> np.ndarray:
+        found: np.ndarray = records.view(self._marker)[:: records.itemsize // self._marker.itemsize] == -1
+        return found
+
+    def _unpack(self, records: np.ndarray) -> list[Tensor]:
+        """Return the rows and each tensor of their state, (k, width) each."""
+        values = records.view(self._like.numpy().dtype).reshape(-1, 1 + len(self._initial_state), self._like.shape[1])
+        return [torch.from_numpy(values[:, part].copy()) for part in range(values.shape[1])]
+
+    def _store(self, places: np.ndarray, parts: list[Tensor]) -> None:
+        values = np.concatenate([part.numpy() for part in parts], axis=1)
+        self._records.put(places, values.reshape(-1).view(self._records.dtype))
+
+
+def count_row_bytes(like: Tensor, initial_state: Tree) -> int:
+    """Return the bytes of one row like those of (n, width), with the optimizer's state of it."""
+    tensors = 1 + sum(tensor.dim() > 0 for _, tensor in leaves(initial_state))
+    return tensors * like.shape[1] * like.element_size()
