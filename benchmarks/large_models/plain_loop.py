@@ -5,7 +5,8 @@ of rank 8: 12 steps of AdamW on the same batches of 4 sequences of 64 tokens, in
 the text, evaluate on 16 sequences, and save the model; they must reach the same test loss. The recipe has all defaults,
 so it also runs its self-check and its diagnosis, and writes a checkpoint and a report. Each contender is a new process.
 
-Takes about 6 minutes; `--quick` trains pythia-14m for 4 steps.
+Takes about 6 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
+so cheap a training.
 
 Reading: each figure is the recipe's over the plain loop's. Memory is the peak of the resident set. A step of a long run
 is the median of the steps after the second; the recipe's includes a hundredth of a checkpoint, which it writes every
@@ -96,7 +97,7 @@ def write_inputs(folder: Path, text: str, model: str, lora: bool, options: argpa
     (folder / "plan.json").write_text(json.dumps(plan))
 
 
-def measure(folder: Path, is_recipe: bool) -> Usage:
+def measure(folder: Path, is_recipe: bool, quick: bool) -> Usage:
     """Run a contender in a new process."""
     arguments = [str(Path(__file__).with_name("plain_script.py")), "plan.json"]
     if is_recipe:
@@ -106,7 +107,7 @@ def measure(folder: Path, is_recipe: bool) -> Usage:
         "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True);"
         " used = resource.getrusage(resource.RUSAGE_CHILDREN); print(used.ru_maxrss, used.ru_utime + used.ru_stime)"
     )
-    environment = {name: value for name, value in os.environ.items() if name != "QUORATE_EXPERIMENTS"}
+    environment = {**os.environ, "QUORATE_EXPERIMENTS": "0" if quick else "1"}
     environment |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}  # the model is in the cache by now
     command = [sys.executable, "-c", launcher, sys.executable, *arguments]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
@@ -131,7 +132,7 @@ def compare(text: str, model: str, lora: bool, options: argparse.Namespace) -> N
         write_inputs(Path(folder), text, model, lora, options)
         for _ in range(options.repeats):
             for is_recipe, usages in runs.items():
-                usages.append(measure(Path(folder), is_recipe))
+                usages.append(measure(Path(folder), is_recipe, options.quick))
     plain, recipe = (Usage(*map(statistics.median, zip(*usages, strict=True))) for usages in runs.values())
     if not math.isclose(plain.loss, recipe.loss, rel_tol=1e-4):
         raise SystemExit(f"{model}: the recipe reaches a test loss of {recipe.loss}, the plain loop {plain.loss}")
