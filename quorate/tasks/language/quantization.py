@@ -29,7 +29,7 @@ from quorate.tasks.models.frozen_weights import wrap_encoded
 Quantization = Literal["none", "nf4"]
 
 _BLOCK = 64  # numbers that share a scale
-_AT_ONCE = 1 << 18  # numbers that are quantised at once, a multiple of `_BLOCK`; each takes about 20 bytes meanwhile
+_AT_ONCE = 1 << 18  # numbers that are converted at once, a multiple of `_BLOCK`; each takes up to 20 bytes meanwhile
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,14 @@ class NormalFloat4:
     def nbytes(self) -> int:
         return self.tensor.nbytes + self.scales.nbytes
 
-    def decode(self, begin: int, end: int) -> Tensor:
+    def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
+        if out is None:
+            return self._decode(begin, end)
+        for start in range(begin, end, _AT_ONCE):  # the library allocates its result, also if it is given `out`
+            out[start - begin : start - begin + _AT_ONCE] = self._decode(start, min(start + _AT_ONCE, end))
+        return out
+
+    def _decode(self, begin: int, end: int) -> Tensor:
         library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
         shape = torch.Size([last - first, _BLOCK])
         state = library.QuantState(self.scales[first:last], shape, None, _BLOCK, "nf4", torch.float32)

@@ -9,6 +9,7 @@ results have the bits of a model that was converted as a whole.
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -25,6 +26,11 @@ _VIEWS = frozenset(
         *("select", "slice", "split", "split_with_sizes", "unbind"),
     )
 )
+_PRODUCTS = frozenset([_aten.mm.default, _aten.addmm.default, _aten.linear.default])
+_MOST_REUSED = 1 << 26  # numbers of the buffer; the system's allocator returns larger ones reliably
+_CACHED = 1 << 19  # numbers that stay in a core's cache between their conversion and their use
+_FEW_ROWS = 8  # of an input, up to which reading the weight takes longer than the product
+_buffers = threading.local()
 
 
 class Encoded(Protocol):
@@ -38,8 +44,8 @@ class Encoded(Protocol):
     def nbytes(self) -> int:
         """The number of all bytes."""
 
-    def decode(self, begin: int, end: int) -> Tensor:
-        """Return a range of the numbers in float32, (end - begin,)."""
+    def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
+        """Return a range of the numbers in float32, (end - begin,), in `out` if that is given."""
 
     def to(self, device: torch.device) -> Encoded:
         """Return the same numbers on a device."""
@@ -55,8 +61,8 @@ class Stored:
     def nbytes(self) -> int:
         return self.tensor.nbytes
 
-    def decode(self, begin: int, end: int) -> Tensor:
-        return self.tensor[begin:end].float()
+    def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
+        return self.tensor[begin:end].float() if out is None else out.copy_(self.tensor[begin:end])
 
     def to(self, device: torch.device) -> Stored:
         return Stored(self.tensor.to(device))
@@ -102,12 +108,22 @@ class FrozenWeight(Tensor):
         made._memory = memory
         return made
 
-    def decode(self) -> Tensor:
-        """Return the values as an ordinary tensor with the same strides."""
+    def decode(self, *, briefly: bool = False) -> Tensor:
+        """Return the values as an ordinary tensor with the same strides.
+
+        Args:
+            briefly: Whether the result may be overwritten by this thread's next such call.
+        """
         begin = int(self.storage_offset())
         extent = 1 + sum((size - 1) * stride for size, stride in zip(self.shape, self.stride(), strict=True))
-        flat = self._memory.encoded.decode(begin, begin + (extent if self.numel() else 0))
+        extent = extent if self.numel() else 0
+        out = _take_buffer(extent) if briefly and self._is_in_main_memory and extent <= _MOST_REUSED else None
+        flat = self._memory.encoded.decode(begin, begin + extent, out)
         return flat.to(self.dtype).as_strided(self.shape, self.stride())
+
+    @property
+    def _is_in_main_memory(self) -> bool:
+        return self._memory.encoded.tensor.is_cpu
 
     @property
     def nbytes(self) -> int:  # type: ignore[override]
@@ -174,6 +190,19 @@ class FrozenWeight(Tensor):
         rows = encoded.tensor[self.storage_offset() :].as_strided(self.shape, self.stride())
         return torch.embedding(rows, indices).to(self.dtype)
 
+    def _apply_in_pieces(self, x: Tensor, bias: Tensor | None = None) -> Tensor:
+        """Return `linear` of a few rows, as in the generation of a token; the last bits may differ from its own."""
+        (outputs, inputs), encoded = self.shape, self._memory.encoded
+        begin, step, rows = int(self.storage_offset()), max(1, _CACHED // inputs), x.reshape(-1, inputs)
+        pieces = list[Tensor]()
+        for first in range(0, outputs, step):
+            size, start = min(step, outputs - first) * inputs, begin + first * inputs
+            pieces.append(
+                nn.functional.linear(rows, encoded.decode(start, start + size, _take_buffer(size)).view(-1, inputs))
+            )
+        found = torch.cat(pieces, dim=1).view(*x.shape[:-1], outputs)
+        return found if bias is None else found + bias
+
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         """Keep views and copies encoded, and compute all else with decoded weights."""
@@ -188,12 +217,39 @@ class FrozenWeight(Tensor):
                 return found
             if kind is _aten.embedding and (found := first._select_rows(args[1])) is not None:
                 return found
+        if function in _PRODUCTS and sum(isinstance(each, FrozenWeight) for each in args) == 1:
+            if function is _aten.linear.default and _is_bound_by_memory(*args[:2]):  # only inference mode passes it on
+                return args[1]._apply_in_pieces(args[0], *args[2:])
+            return function(
+                *(each.decode(briefly=True) if isinstance(each, FrozenWeight) else each for each in args), **kwargs
+            )
         written = _list_written(function, args, kwargs) if function._schema.is_mutable else []
         for each in written:
             each._memory.make_writable()
         decoded, named = tree_map_only(FrozenWeight, FrozenWeight.decode, (args, kwargs))
         found = function(*decoded, **named)
         return written[0] if written and isinstance(found, Tensor) else found
+
+
+def _take_buffer(size: int) -> Tensor:
+    """Return this thread's memory for a decoded weight on the CPU.
+
+    With a new tensor for each layer, the heap grows by about a float32 model: the small activations that are kept for
+    the backward pass settle in the gaps, so that the next weight doesn't fit there.
+    """
+    if len(getattr(_buffers, "floats", ())) < max(size, 1):
+        with torch.inference_mode(False):
+            _buffers.floats = torch.empty(max(size, 1), dtype=torch.float32, device="cpu")
+    buffer: Tensor = _buffers.floats
+    return buffer[:size]
+
+
+def _is_bound_by_memory(x: Tensor, weight: Tensor) -> bool:
+    """Return whether a linear layer on the CPU has so few inputs that converting its whole weight would dominate."""
+    if not isinstance(weight, FrozenWeight) or weight.dim() != 2 or not weight.is_contiguous():
+        return False
+    is_plain = weight._is_in_main_memory and x.dtype == weight.dtype == torch.float32
+    return is_plain and weight.numel() > _CACHED and 0 < x.numel() <= _FEW_ROWS * weight.shape[1]
 
 
 def _make_meta(shape: Sequence[int]) -> Tensor:

@@ -91,3 +91,10 @@ def test_a_model_can_be_pickled_converted_and_decoded():
     decode_weights(model)
     assert {type(each) for each in model.parameters()} == {nn.Parameter}
     assert torch.equal(differentiate(model), differentiate(plain))
+
+
+def test_a_large_layer_is_applied_in_pieces_to_a_generated_token(monkeypatch):
+    monkeypatch.setattr("quorate.tasks.models.frozen_weights._CACHED", 24)  # three rows of eight, and a rest
+    (model, plain), x = make_pair(), torch.linspace(-1, 1, 16).view(1, 2, 8)
+    with torch.inference_mode():
+        torch.testing.assert_close(model.head(model.layer(x)), plain.head(plain.layer(x)))
