@@ -56,7 +56,7 @@ def federate(folder: Path, recipe: Path) -> dict[str, int]:
         port = free.getsockname()[1]
     provisioning.init(folder / "identity", hosts=[f"127.0.0.1:{port}"], port=port)
     commands = {"server": ["serve", recipe, "--identity", folder / "identity", "--out", folder / "run"]}
-    commands["server"] += ["--listen", f"127.0.0.1:{port}"]
+    commands["server"] += ["--address", f"127.0.0.1:{port}"]
     for number in range(2):
         provisioning.invite(folder / "identity", f"site{number}", folder / f"site{number}.json")
         commands[f"client {number + 1}"] = ["join", folder / f"site{number}.json", recipe, "--part", f"{number}/2"]
