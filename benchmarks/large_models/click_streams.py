@@ -57,7 +57,7 @@ def train_quorate(logs: Logs, parts: int, options: argparse.Namespace) -> Measur
     """Train on the first files by `quorate run`."""
     files = [path.name for path in logs.parts[:parts]]
     recipe = {
-        "workers": 1,
+        "workers": options.workers or 1,
         "task": {"name": "streamed_clicks", "file": files, "test_file": logs.test.name, "bits": options.bits},
         "program": {"name": "sparse_server", "epochs": 1, "batch": BATCH, "storage": options.storage},
         "optimizer": {"name": "adagrad", "lr": RATE, "initial_accumulator_value": ACCUMULATOR},
