@@ -59,8 +59,8 @@ def test_a_signal_stops_a_simulation_at_the_next_possible_checkpoint(ready, prog
 
 
 def test_a_signal_does_not_interrupt_a_checkpoint_nor_is_it_lost_after_the_last_step(tmp_path, monkeypatch):
-    write = checkpoint.write_atomically
-    monkeypatch.setattr(checkpoint, "write_atomically", lambda *all: (signal.raise_signal(signal.SIGINT), write(*all)))
+    write = checkpoint.write_tensors
+    monkeypatch.setattr(checkpoint, "write_tensors", lambda *all: (signal.raise_signal(signal.SIGINT), write(*all)))
     with pytest.raises(KeyboardInterrupt):
         runs.simulate(tiny(tmp_path, program={"name": "synchronous_sgd", "steps": 3}), 2, tmp_path / "run")
     assert checkpoint.steps(tmp_path / "run" / "checkpoints", 1) == [3]
