@@ -57,11 +57,12 @@ _MORE = {
     "language_model": _SMALL,
     "script": {"file": "gpu_script.py", "loss": "loss"},
     "shakespeare": {"embedding": 4, "hidden": 4},
+    "streamed_clicks": {"file": "clicks.csv", "bits": 4},
     "tiny_gpt": _SMALL,
 }
 TASKS = {name: each[0] | _MORE.get(name, {}) for name, each in SETTINGS.items()}
 TASKS = _MORE | TASKS | {"vertical_table": PARTIES["task"]}
-OWN_PROGRAMS = {"sparse_clicks": {"name": "sparse_server", "servers": 1}}
+OWN_PROGRAMS = {name: {"name": "sparse_server", "servers": 1} for name in ("sparse_clicks", "streamed_clicks")}
 """The tasks that no federation can train, with their programs."""
 QUICK = {"workers": 2, "optimizer": {"name": "sgd", "lr": 0.01}, "diagnosis": {"trials": 0}}
 QUICK |= {"self_check": {"enabled": ALL_CASES}, "task": {"name": "digits", "hidden": 4}}
@@ -74,6 +75,7 @@ FEDERATED = {"program": ROUNDS, "comparison": {"local_only": ALL_CASES, "pooled"
 def folder(data):  # noqa: F811
     (data / "gpu_script.py").write_text(SCRIPT)
     (data / "text.txt").write_text(TEXT)
+    (data / "clicks.csv").write_text("label,site\n" + "".join(f"{n % 2},s{n % 3}\n" for n in range(60)))
     write_tables(data)
     return data
 
