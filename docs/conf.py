@@ -24,6 +24,7 @@ NAVIGATION = {
         "frameworks",
         "own-loop",
         "tools",
+        "memory",
         "troubleshooting",
         "limits",
     ],

@@ -337,7 +337,9 @@ def install(patch: pytest.MonkeyPatch, gpus: int = 1) -> None:
         "init": lambda: None,
         "get_rng_state": lambda *_: _default.get_state(),
         "set_rng_state": lambda state, *_: _default.set_state(state),
-        "get_device_properties": lambda device: SimpleNamespace(uuid=f"GPU-{os.getpid()}-{device.index}"),
+        "get_device_properties": lambda device: SimpleNamespace(
+            uuid=f"GPU-{os.getpid()}-{device.index}", total_memory=1 << 34
+        ),
         "mem_get_info": lambda *_: (1 << 33, 1 << 34),
     }
     patch.setattr(torch.cuda, "default_generators", (_default,) * gpus)

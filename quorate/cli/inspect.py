@@ -9,9 +9,9 @@ import typer
 from rich.table import Table
 
 from quorate.cli.declarations import Command
-from quorate.cli.options import Data, Machines, RecipeFile, Track, out_console
+from quorate.cli.options import Data, Json, Machines, RecipeFile, Track, out_console
 from quorate.core.errors import RecipeError, suggestion
-from quorate.core.files import require_replaceable
+from quorate.core.files import require_replaceable, to_json
 
 
 @Command("Plan", 1, "check a recipe without running it: costs, and who can read what")
@@ -27,8 +27,9 @@ def check(
         bool, typer.Option("--proof", help="Also refuse what `quorate proof record` would refuse.")
     ] = False,
     track: Track = None,
+    as_json: Json = False,
 ) -> None:
-    """Check a recipe without running it: what is sent, who can read it, what it will cost, or why it can't work."""
+    """Check a recipe without running it: what is sent, who can read it, its time and memory, or why it can't work."""
     from quorate.runs import forecast, workloads
     from quorate.runs import run as runs
     from quorate.runs.recipe.summary import collective_name, essential, summary
@@ -41,11 +42,12 @@ def check(
         notes = require_provable(chosen, data)
     found = workloads.of(chosen, chosen.workers).details(chosen, data)
     lines = [*summary(chosen), *found.lines]
-    lines[2:2] = forecast.summary(chosen, data)  # after the program and the workers
+    checked = forecast.check_run(chosen, data)
+    lines[2:2] = checked.describe(details)  # after the program and the workers
     table = Table(show_header=False, box=None, pad_edge=False)
     for label, text in lines if details else essential(lines):
         table.add_row(label, text)
-    out_console.print(f"{recipe}: ok", markup=False)
+    out_console.print(f"{recipe}: {'ok' if checked.refusal is None else 'too large'}", markup=False)
     out_console.print(table)
     for hint in (*found.hints, *notes):
         out_console.print(hint, markup=False)
@@ -66,6 +68,12 @@ def check(
             out_console.print(hint, markup=False)
     if not details:
         out_console.print("more with --details", markup=False)
+    if as_json:
+        memory = None if checked.memory is None else checked.memory.as_json()
+        warnings = [text for label, text in lines if label == "warning"]
+        print(to_json({"lines": lines, "warnings": warnings, "memory": memory}))
+    if checked.refusal is not None:
+        raise checked.refusal
 
 
 @Command("Try and run", 4, "write the report of one or several runs again")

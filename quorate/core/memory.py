@@ -11,17 +11,36 @@ import gc
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of glibc's `mallopt`
 _MOST = 1 << 25  # bytes, the largest that `mallopt` takes for the latter
 _LARGE = 1 << 20
 LARGE_MODEL = 1 << 25
 """Bytes of parameters from which avoiding a copy of them is worth some calls of Python."""
+LARGEST_IN_HEAP = _MOST
+"""Bytes from which a tensor of a run has memory of its own, which goes back to the system when it is freed."""
+_scale = ContextVar("scale", default=1.0)
 
 
 def is_large(size: int) -> bool:
     """Return whether parameters of so many bytes are those of a large model."""
-    return size >= LARGE_MODEL
+    return scale_size(size) >= LARGE_MODEL
+
+
+def scale_size(size: int) -> float:
+    """Return the size that parameters of a size stand for; see `stand_in_for_larger`."""
+    return size * _scale.get()
+
+
+@contextmanager
+def stand_in_for_larger(factor: float) -> Iterator[None]:
+    """Let a small model take the paths of one that is so many times larger, so that its copies can be counted."""
+    token = _scale.set(factor)
+    try:
+        yield
+    finally:
+        _scale.reset(token)
 
 
 def _set(parameter: int, value: int) -> None:

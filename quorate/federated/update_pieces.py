@@ -12,6 +12,7 @@ from typing import Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
+from quorate.core.memory import scale_size
 from quorate.core.missing_gradients import empty_sum, mark
 
 PIECE = 1 << 18
@@ -30,7 +31,7 @@ class ReplyInFile(Protocol):
 
 def is_large(like: Tensor) -> bool:
     """Return whether updates like this one (d,) are worth reading in pieces."""
-    return like.numel() * like.element_size() > LARGE_BYTES
+    return scale_size(like.numel() * like.element_size()) > LARGE_BYTES
 
 
 def read_pieces(reply: ReplyInFile, name: str, like: Tensor) -> Iterator[Tensor]:

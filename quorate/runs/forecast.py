@@ -1,22 +1,28 @@
-"""What a run will take, before it is started: seconds, bytes, energy, money and CO2."""
+"""What a run will take, before it is started: memory, seconds, bytes, energy, money and CO2."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 
-from quorate.core import units
+from quorate.core import limits, units
 from quorate.core.cluster import Cluster
-from quorate.core.errors import DataError, QuorateError
+from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.energy import in_words
 from quorate.runs.loss_notes import describe_loss
+from quorate.runs.memory.estimates import MemoryForecast
+from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt
+from quorate.runs.memory.shortage import describe_forecast, list_shortages
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.recipe.sizes import require_transformer
 from quorate.runs.self_check import run_self_check
 from quorate.runs.special_parameters import check_parameters
 from quorate.runs.trace_sums import Forecast as Forecast
@@ -24,6 +30,8 @@ from quorate.runs.trace_sums import NotForecast
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, facts_of, lines_of
 from quorate.tasks.data.samples import WrongType
+from quorate.tasks.data_gate import list_pretrained_models
+from quorate.tasks.models.pretrained import without_weights
 from quorate.training.gradient import TaskError, describe_exception
 from quorate.training.prepared import PreparedTask
 
@@ -58,8 +66,37 @@ def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast
         return workloads.of(recipe, size).forecast_step(recipe, size, training)
 
 
+class Checked(NamedTuple):
+    """What `quorate check` finds out about a run.
+
+    Args:
+        lines: (label, text) lines on the task, and on the time and the energy of the run.
+        memory: The forecast of its memory; None if there is none.
+        shortages: A warning for each memory that it would exceed.
+        refusal: The error with which it would stop before it begins, because the model can't even be built here.
+    """
+
+    lines: Sequence[tuple[str, str]]
+    memory: MemoryForecast | None = None
+    shortages: Sequence[str] = ()
+    refusal: RecipeError | None = None
+
+    def describe(self, details: bool = False) -> list[tuple[str, str]]:
+        """Return all (label, text) lines; see `quorate.runs.memory.shortage.describe_forecast`."""
+        memory = [] if self.memory is None else describe_forecast(self.memory, details)
+        return [*self.lines, *memory, *(("warning", each) for each in self.shortages)]
+
+
 def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
-    """Return (label, text) lines on a recipe's run, as `quorate check` prints them.
+    """Return (label, text) lines on a recipe's run, as `quorate check` prints them; see `check_run`."""
+    checked = check_run(recipe, data)
+    if checked.refusal is not None:
+        raise checked.refusal
+    return checked.describe()
+
+
+def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
+    """Forecast a run's memory. Unless its simulation would not fit here, check the task and forecast the time, too.
 
     Args:
         data: the folder of data sets.
@@ -68,16 +105,48 @@ def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
         QuorateError: if the task can't be trained, its data can't be read, or a short simulation of the run fails as
             the run would; without its data, that is not known.
     """
-    size, kind = recipe.workers, workloads.of(recipe, recipe.workers)
+    size = recipe.workers
     try:
         with readable():
-            training = recipe.training(size, data, divided=True)
+            with without_weights():
+                task = recipe.load_any_task(data)
+            memory, refusal = forecast_unbuilt(recipe, task)
+            if memory is not None and (refusal is not None or not _fits_here(memory)):
+                why = "not known, and the model is not tried, as the simulation does not fit into this machine's memory"
+                return Checked([("forecast", why)], memory, list_shortages(recipe, memory), refusal)
+            if not recipe.plan(size).divided:
+                require_transformer(recipe.tables["task"])
+            training = recipe.prepare(_identify_weights(recipe, task), size, divided=True)
     except (WrongType, DamagedSamples):
         raise
     except DataError as error:
         if data is not None:
             raise
-        return [("forecast", f"not known, as the task can't be loaded: {error.problem}")]
+        return Checked([("forecast", f"not known, as the task can't be loaded: {error.problem}")])
+    lines = _check_training(recipe, training, data)
+    if (memory := memory or forecast_loaded(recipe, size, training)) is None:
+        return Checked([*lines, ("memory", "not known: the forecast does not cover this kind of task")])
+    return Checked(lines, memory, list_shortages(recipe, memory))
+
+
+def _fits_here(memory: MemoryForecast) -> bool:
+    return memory.simulation.total <= limits.machine_memory()
+
+
+def _identify_weights(recipe: Recipe, task: Any) -> Any:
+    """Return a task that was loaded without the weights of its pretrained model, with their identity."""
+    table = recipe.tables["task"]
+    for name in list_pretrained_models(table):
+        from quorate.tasks.models.base_model import find_base_model
+
+        _, base = find_base_model(name, recipe.folder, recipe.base_model, takes_images=table["name"] == "images")
+        task = replace(task, base_model=base)
+    return task
+
+
+def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -> list[tuple[str, str]]:
+    """Check a loaded task as a run does, and return (label, text) lines with the forecast of time and energy."""
+    size, kind = recipe.workers, workloads.of(recipe, recipe.workers)
     kind.require_possible(recipe, training)
     check_parameters(recipe, training)
     with _threads(recipe.simulator.threads):

@@ -93,6 +93,7 @@ def begin(
     if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
         device = device or "cpu"
     recipe, hardware = chosen.configure(recipe, device, threads, log)
+    chosen.device = hardware["device"]
 
     def create() -> tuple[Path, Prepared]:
         prepared = chosen.prepare(recipe, size, data, log)

@@ -83,7 +83,7 @@ def _steps_of(recipe: Recipe) -> int:
 
 def _from_shortest(recipe: Recipe, simulations: ShortSimulations, steps: int) -> Trace:
     """Return the sums of a whole run of a large model: a local step and a synchronisation are simulated once each."""
-    periods = _periods(recipe)
+    periods = find_periods(recipe)
     never: dict[str, Period] = dict.fromkeys(periods, lambda step: False)
     short, long = (simulations.run(length, _NEVER, never) for length in (1, 2))
     total, counted = extrapolated(short, long, steps - 2), set[int]()
@@ -97,7 +97,7 @@ def _from_shortest(recipe: Recipe, simulations: ShortSimulations, steps: int) ->
     return total
 
 
-def _periods(recipe: Recipe) -> dict[str, StatefulPeriod]:
+def find_periods(recipe: Recipe) -> dict[str, StatefulPeriod]:
     """Return the program's arguments that are periods, the main one first."""
     program, given = recipe.program, recipe.program.keywords
     kinds = parts_of(program.func).items()
@@ -110,7 +110,7 @@ def _lengths(recipe: Recipe, steps: int) -> tuple[int, int]:
     settings = recipe.program.keywords
     tau = settings.get("tau", 1)
     begin, cycle = 0, tau if isinstance(tau, int) else 1
-    if periods := _periods(recipe):
+    if periods := find_periods(recipe):
         begins, cycles = zip(*(_cycle(each, min(steps, _LONGEST)) for each in periods.values()), strict=True)
         begin, cycle = max(begins), lcm(*cycles)
     begin = _FIRST + max(begin, _warm_up(recipe.exchange.codec), int(settings.get("overlap", 0)))

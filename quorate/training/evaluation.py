@@ -59,7 +59,17 @@ def samples_at_once(objective: Objective, test: Data, device: torch.device | str
             size = bytes_of(output_of(objective, x, y, device))
     except Exception:  # raised again by the evaluation, with its place
         return MOST_SAMPLES
-    return max(1, min(MOST_SAMPLES, _OF_BATCH // max(1, size)))
+    return count_samples_at_once(size)
+
+
+def count_samples_at_once(size: float) -> int:
+    """Return how many samples a batch may have, if the model returns so many bytes for each."""
+    return max(1, min(MOST_SAMPLES, int(_OF_BATCH // max(1, size))))
+
+
+def count_held_outputs(size: float) -> float:
+    """Return the memory that `outputs_on` takes for outputs of so many bytes: joining them makes a copy."""
+    return 2 * size if fits_in_memory(size) else _OF_ALL
 
 
 def outputs_on(

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.core.memory import scale_size
 from quorate.core.trees import Tree, leaves, map_tree
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Update, is_flat
@@ -164,7 +165,7 @@ def _update(update: Update, requests: list[Any], factor: float = 1.0) -> list[An
         own_stack = None if update.elementwise and is_flat(state) else positions[0]
         stacks.setdefault((scalars, own_stack), []).append(positions)
     for groups in stacks.values():
-        at_once = max(1, _CACHED // max(1, requests[0][0].numel()))
+        at_once = max(1, int(_CACHED // max(1, scale_size(requests[0][0].numel()))))
         for first in range(0, len(groups), at_once):
             chunk = groups[first : first + at_once]
             stepped = _step(update, [requests[positions[0]] for positions in chunk], factor)

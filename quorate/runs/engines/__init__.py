@@ -49,6 +49,8 @@ class Engine:
     shows_progress: ClassVar[bool] = True
     holds_folder: ClassVar[bool] = True
     one_process: ClassVar[bool] = False
+    device = "cpu"
+    """The device that `configure` has chosen for a new run."""
 
     @property
     def name(self) -> str:
@@ -136,6 +138,7 @@ class Engine:
             log(note)
         recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)
         recipe, decisions = kind.settled(recipe, size, training, simulated=self.simulated)
+        self.warn_of_memory(recipe, size, training, log)
         recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=self.simulated)
         if is_changed:
             del training  # before the next one takes its memory
@@ -145,6 +148,14 @@ class Engine:
         facts |= run_folder.base_model_of(training) | findings.as_facts()
         facts |= run_folder.identify_test_data(training) if self.simulated else {}
         return Prepared(recipe, training, facts | decisions | self.facts(recipe, size, training, log))
+
+    def warn_of_memory(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> None:
+        """Log a warning if the run will not fit into the memory of this machine or of its GPU."""
+        from quorate.runs.memory.shortage import warn_of_shortage
+
+        where = "simulation" if self.simulated else "one_machine" if launched() is None else "worker"
+        for warning in warn_of_shortage(recipe, size, training, where, self.device):
+            log(warning)
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task for ranks that all run on this machine."""

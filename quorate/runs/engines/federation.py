@@ -43,6 +43,7 @@ class Federation(Engine):
             log(warning)
         with readable():
             training = training_of(recipe, data)
+        self.warn_of_memory(recipe, size, training, log)
         recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
         findings.log(log)
         facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}

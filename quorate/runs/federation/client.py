@@ -55,6 +55,7 @@ from quorate.runs.federation.handshake import (
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
 from quorate.runs.initial_parameters import InitialParameters
+from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
@@ -189,6 +190,8 @@ async def run_client(
         if not 0 <= number < count:
             raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
         training = partitioned_training(recipe, data, count)
+    for warning in warn_of_shortage(recipe, recipe.workers, training, "client", device):
+        log(warning)
     check_client(recipe, training, number, log)
     InitialParameters(training, home)  # the server sends the parameters of each round
     move_training(recipe, training, device, log)

@@ -51,6 +51,7 @@ from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, 
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
 from quorate.runs.initial_parameters import InitialParameters
+from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.open_run import OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
@@ -220,7 +221,7 @@ async def run_server(
     audited = audited and not has_auditors(recipe)
     training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
-    for line in expected(recipe, training):
+    for line in (*expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
         log(line)
     if audited:
         require_data(training, recipe.workers)

@@ -162,7 +162,11 @@ class Recipe:
         plan = self.plan(size)
         if not (plan.divided and divided):
             sizes.require_transformer(self.tables["task"])
-        task = self._load(data)
+        return self.prepare(self._load(data), size, device, divided=divided)
+
+    def prepare(self, task: Any, size: int, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
+        """Build the model of a task that `load_any_task` has returned, and partition its data; see `training`."""
+        plan = self.plan(size)
         kind = task.workload or ("replicated" if plan.divided and not divided else plan.workload)
         prepared: PreparedTask = registry.named("quorate.runs.workloads", kind)().load(self, task, size, device)
         return prepared
@@ -193,6 +197,10 @@ class Recipe:
             )
         dense: Task = task
         return dense
+
+    def load_any_task(self, data: Path | None) -> Any:
+        """Load the task, of any workload, with the settings of the recipe; its model is not built yet."""
+        return self._load(data)
 
     def _load(self, data: Path | None) -> Any:
         with ExitStack() as stack:

@@ -23,6 +23,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.runs.memory.estimates import MemoryForecast
     from quorate.runs.trace_sums import Forecast
 
 
@@ -220,6 +221,10 @@ class Workload:
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast a run on the machines of the recipe's cluster; see `quorate.runs.forecast.forecast`."""
         raise NotImplementedError
+
+    def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> MemoryForecast | None:
+        """Forecast the peak memory of a run; None if that is not possible for this kind."""
+        return None
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast a step in the middle of a run; see `quorate.runs.forecast.forecast_step`."""

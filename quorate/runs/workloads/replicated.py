@@ -13,6 +13,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.runs.memory.estimates import MemoryForecast
     from quorate.runs.trace_sums import Forecast
 
 
@@ -44,6 +45,11 @@ class Replicated(Workload):
         from quorate.runs import step_forecast
 
         return step_forecast.whole_run(recipe, size, training)
+
+    def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> MemoryForecast | None:
+        from quorate.runs.memory.forecast import forecast_loaded
+
+        return forecast_loaded(recipe, size, training)
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         from quorate.runs import step_forecast

@@ -26,6 +26,7 @@ from quorate.serving.placement.plan import Placement, TierUnits
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held, Rows
+from quorate.training.model_size import count_bytes
 
 _HEADER = 200  # bytes of a message besides the hidden states
 _REPEATS = 8
@@ -74,17 +75,18 @@ def costs_of(run: Path, timed: bool) -> Costs:
     """
     part = model.load_part(run, Held(frozenset([0]), ends=True))
     model.require_divisible(run, part)
-    block = _parameters(model.load_part(run, Held(frozenset([0]), ends=False)))
-    block -= _parameters(model.load_part(run, Held(frozenset(), ends=False)))
-    ends = _parameters(part) - block
+    one, none = (_measure(model.load_part(run, Held(frozenset(each), ends=False))) for each in ([0], []))
+    block, block_bytes = one[0] - none[0], one[1] - none[1]
+    whole = _measure(part)
+    ends, read = whole[0] - block, (block_bytes, whole[1] - block_bytes)
     seconds = (_seconds(part, 0, 1), _seconds(part, part.blocks, None)) if timed else (0.0, 0.0)
-    read = [_NUMBER * each for each in (block, ends)]
     its, others = (Work(2 * each, size, took) for each, size, took in zip((block, ends), read, seconds, strict=True))
     return Costs(part.blocks, its, others, _NUMBER * part.width + _HEADER)
 
 
-def _parameters(part: nn.Module) -> int:
-    return sum(each.numel() for each in part.parameters())
+def _measure(part: nn.Module) -> tuple[int, int]:
+    """Return the number of parameters, and the bytes of the weights as they are stored."""
+    return sum(each.numel() for each in part.parameters()), count_bytes(part)
 
 
 def _seconds(part: LanguageModel, begin: int, end: int | None) -> float:

@@ -71,8 +71,11 @@ class LanguageModel(nn.Module, ABC):
             return self.forward_plain(x)
         if torch.is_grad_enabled():
             return self._surprise(x)
-        most = count_rows_at_once(x.shape[-1], self.tokens.size)
-        return torch.cat([self._surprise(part) for part in x.split(most)])
+        return torch.cat([self._surprise(part) for part in x.split(self.count_at_once(x.shape[-1] - 1))])
+
+    def count_at_once(self, length: int) -> int:
+        """Return how many sequences of a length an evaluation computes at once."""
+        return count_rows_at_once(length + 1, self.tokens.size)
 
     def forward_plain(self, x: Tensor) -> Tensor:
         """Return what `forward` does, computed by the plain call of the model on each document alone."""

@@ -47,7 +47,7 @@ from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.frozen_weights import FrozenWeight, keep_as_stored
-from quorate.tasks.models.pretrained import loading, tokenizer
+from quorate.tasks.models.pretrained import announce_use, loading, tokenizer
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
 _QUANTIZED = (
@@ -93,7 +93,7 @@ class PretrainedModel(LanguageModel):
     def __init__(
         self, name: str, length: int, lora: Lora | None, held: Held | None = None, quantize: Quantization = "none"
     ) -> None:
-        with loading(name) as transformers:
+        with loading(name) as transformers, announce_use(is_trained=lora is None):
             if held is None:
                 model, checkpoint = load_whole(transformers, name)
             else:
@@ -136,6 +136,10 @@ class PretrainedModel(LanguageModel):
         if self._checkpoint is not None:
             _check_weights(self._name, self._checkpoint, self._has_adapters)
         return path
+
+    def assume_packing(self) -> None:
+        """Take the usual path unless another is known: a copy without weights can't measure it."""
+        vars(self).setdefault("_path", TrainingPath("mask"))
 
     def find_units(self) -> PretrainedUnits:
         """Return the embedding, the blocks and the head, for programs that divide the model among workers.

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.tasks.language.rows import Held, Part, attention, last_rows, positions
-from quorate.tasks.models.pretrained import options_of
+from quorate.tasks.models.pretrained import build_from_config, is_without_weights, options_of
 
 _ATTENTION = "quorate"  # the name of our attention in `transformers`
 
@@ -205,6 +205,8 @@ class Checkpoint(NamedTuple):
 
 def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     """Return a causal model in the dtype of its checkpoint, and what its files hold."""
+    if is_without_weights():
+        return build_from_config(transformers, "AutoModelForCausalLM", name), Checkpoint({}, [], False, "")
     model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
     adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
     has_encoder = not adapted and getattr(

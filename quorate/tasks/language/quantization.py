@@ -51,6 +51,8 @@ class NormalFloat4:
         made = cls(
             values.new_empty(blocks * _BLOCK // 2, dtype=torch.uint8), values.new_empty(blocks, dtype=torch.float32)
         )
+        if values.is_meta:  # of a model without weights
+            return made
         pieces = values.split(_AT_ONCE), made.tensor.split(_AT_ONCE // 2), made.scales.split(_AT_ONCE // _BLOCK)
         for piece, packed, scales in zip(*pieces, strict=True):
             whole = nn.functional.pad(piece.float(), (0, -len(piece) % _BLOCK))
@@ -109,11 +111,12 @@ def quantize_layers(model: Any, name: str) -> None:
 
     if getattr(model.config, "quantization_config", None):
         raise RecipeError(f"`{name}` is quantised already", "leave out `quantize`, or name the original model")
-    uses = Counter(each.data_ptr() for _, each in model.named_parameters(remove_duplicate=False))
+    uses = Counter(each.data_ptr() or id(each) for _, each in model.named_parameters(remove_duplicate=False))
     output = model.get_output_embeddings()
     for layer in model.modules():
         is_transposed = isinstance(layer, Conv1D)
-        if (type(layer) is nn.Linear or is_transposed) and layer is not output and uses[layer.weight.data_ptr()] == 1:
+        is_linear = (type(layer) is nn.Linear or is_transposed) and layer is not output
+        if is_linear and uses[layer.weight.data_ptr() or id(layer.weight)] == 1:
             original = layer.weight.detach()
             matrix = original.T if is_transposed else original
             weight = wrap_encoded(NormalFloat4.encode(matrix.flatten()), matrix.shape)

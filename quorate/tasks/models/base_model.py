@@ -12,7 +12,14 @@ from typing import Any
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.tasks.models.digests import digest_files, digest_value
 from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
-from quorate.tasks.models.pretrained import ModelName, image_processor, loading, options_of, tokenizer
+from quorate.tasks.models.pretrained import (
+    ModelName,
+    image_processor,
+    is_without_weights,
+    loading,
+    options_of,
+    tokenizer,
+)
 
 _CHECKPOINTS = (
     "model.safetensors",
@@ -124,7 +131,7 @@ def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
             revision = config.parent.name  # the hub's cache has a folder for each commit
             place = ModelName.at(name, revision)
         try:
-            weights = _digest_weights(transformers, place, {name})
+            weights = "" if is_without_weights() else _digest_weights(transformers, place, {name})
         except (QuorateError, OSError, MemoryError):
             raise
         except Exception as error:  # each format has errors of its own
@@ -203,4 +210,5 @@ def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> No
 
 
 def _warn(text: str) -> None:
-    warnings.warn(QuorateWarning(text), stacklevel=3)
+    if not is_without_weights():  # it is said when the weights are identified
+        warnings.warn(QuorateWarning(text), stacklevel=3)

@@ -7,6 +7,7 @@ import logging
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,9 @@ from quorate.core import extras
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.data_gate import DataGate, DataRefused, get_gate
+
+_without_weights = ContextVar("without_weights", default=False)
+_is_trained = ContextVar[bool | None]("is_trained", default=None)
 
 
 class ModelName(str):
@@ -38,6 +42,48 @@ def options_of(name: str) -> dict[str, Any]:
     """Return the arguments that each `from_pretrained` needs, so that it loads the revision of the run."""
     revision = getattr(name, "revision", "")
     return {"trust_remote_code": False, **({"revision": revision} if revision else {})}
+
+
+@contextmanager
+def without_weights() -> Iterator[None]:
+    """Neither download nor read the weights of pretrained models for a while; they are built on the device "meta"."""
+    token = _without_weights.set(True)
+    try:
+        yield
+    finally:
+        _without_weights.reset(token)
+
+
+@contextmanager
+def announce_use(is_trained: bool) -> Iterator[None]:
+    """Say for a while whether the weights that are loaded will be trained in float32, or stay in their files."""
+    token = _is_trained.set(is_trained)
+    try:
+        yield
+    finally:
+        _is_trained.reset(token)
+
+
+def get_announced_use() -> bool | None:
+    """Return what `announce_use` has said; None outside it."""
+    return _is_trained.get()
+
+
+def is_without_weights() -> bool:
+    """Return whether `without_weights` is in effect."""
+    return _without_weights.get()
+
+
+def build_from_config(transformers: Any, kind: str, name: str, **changes: Any) -> Any:
+    """Return a pretrained model on the device "meta", in the dtype and the mode in which it would be loaded.
+
+    Args:
+        kind: The name of a class such as "AutoModelForCausalLM".
+        changes: Entries of the configuration, in place of its own.
+    """
+    config = transformers.AutoConfig.from_pretrained(name, **options_of(name), **changes)
+    with torch.device("meta"):
+        return getattr(transformers, kind).from_config(config, trust_remote_code=False).eval()
 
 
 class Classifier(nn.Module):
@@ -70,6 +116,8 @@ def classifier(name: str, kind: str, classes: int, padding: int | None = None) -
     """
     with loading(name) as transformers:
         dtype = "auto" if getattr(name, "keeps_dtype", False) else torch.float32
+        if is_without_weights():
+            return Classifier(build_from_config(transformers, kind, name, num_labels=classes).float(), padding)
         settings = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": dtype}
         return Classifier(getattr(transformers, kind).from_pretrained(name, **options_of(name), **settings), padding)
 

@@ -8,6 +8,16 @@ from quorate.studies.advice.memory import require_memory
 from tests.commands import write_recipe
 
 PARAMETERS = 64 * 64 + 64 + 64 * 10 + 10
+ACTIVATIONS = 20_000  # bytes of one sample, and of the largest layer's gradient while it is computed
+TASK = """
+import torch
+from torch import nn
+from quorate import Task
+
+def task():
+    data = torch.ones(4, 64), torch.zeros(4, 10)
+    return Task(lambda: nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 10)), nn.functional.mse_loss, data, data)
+"""
 
 
 @pytest.mark.parametrize(
@@ -15,10 +25,11 @@ PARAMETERS = 64 * 64 + 64 + 64 * 10 + 10
 )
 def test_parameters_gradients_and_momentum_must_fit(shards, each, tmp_path):
     program = {"name": "synchronous_sgd"} if shards is None else {"name": "sharded_sgd", "shards": shards}
-    for spare, fits in ((1, True), (-1, False)):
+    (tmp_path / "two.py").write_text(TASK)
+    for spare, fits in ((ACTIVATIONS, True), (-1, False)):
         node = {"ranks": [2], "memory": each * PARAMETERS + spare}
-        changes = {"workers": 4, "program": {**program, "steps": 5}, "cluster": {"node": [node]}}
-        recipe = load(write_recipe(tmp_path, {**changes}))
+        changes = {"workers": 4, "program": {**program, "steps": 5, "batch": 1}, "cluster": {"node": [node]}}
+        recipe = load(write_recipe(tmp_path, {**changes, "task": {"name": "two.py:task"}}))
         training = recipe.training(4, None, divided=True)
         if fits:
             require_memory(recipe, training)

@@ -1,0 +1,260 @@
+"""The memory that a model's passes take, found without allocating it.
+
+A large model is copied with fake tensors, which have shapes and dtypes but no values. The tokens of a batch stay real,
+so that code which looks at them still runs. A small model is run on a few real samples, because fake tensors import the
+compiler.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from math import ceil
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from quorate.core.errors import QuorateError
+from quorate.core.global_generators import seeded
+from quorate.core.memory import is_large
+from quorate.core.prng import Rand
+from quorate.tasks import Data, Task
+from quorate.tasks.models.frozen_weights import FrozenWeight
+from quorate.training.allocations import Allocations
+from quorate.training.call_mode import find_tensors
+from quorate.training.evaluation import count_held_outputs, count_samples_at_once
+from quorate.training.gradient import Objective, apply, describe_exception
+from quorate.training.model_size import SMALL, count_bytes
+from quorate.training.unfreezing import first_steps
+
+_REAL_SAMPLES = 16  # of a real pass, from which a larger batch is extrapolated
+_READ_SAMPLES = 4  # that are read for a fake pass, and repeated
+_MOST_REAL = 1 << 27  # bytes that a real pass may take
+_MOST_OPERATORS = 30_000  # of a fake pass, without views
+
+
+class NotTraced(QuorateError):
+    """A model's pass can't be followed without its values."""
+
+
+class PassMemory(NamedTuple):
+    """The bytes of a pass; see `quorate.training.allocations.Allocations`."""
+
+    peak: float = 0.0
+    heap: float = 0.0
+    resident: float = 0.0
+
+
+_Run = Callable[[Objective, Any, Any, int, Allocations], None]  # gets inputs, targets, and their number
+
+
+class _TooLarge(BaseException):
+    """Ends a pass; a model's own `except Exception` must not catch it."""
+
+
+def trace_gradient(task: Task, model: nn.Module, samples: int) -> PassMemory:
+    """Return the memory of a forward and a backward pass, with the gradients of the parameters.
+
+    Args:
+        model: The task's model, with or without weights. It is not changed.
+        samples: The size of the batch.
+
+    Raises:
+        NotTraced: with the reason.
+    """
+    settings = task.training
+
+    def run(objective: Objective, x: Any, y: Any, _: int, traced: Allocations) -> None:
+        trained = [each for each in objective.parameters() if each.requires_grad]
+        size, written = sum(each.nbytes for each in trained), 0
+
+        def move(parameter: Tensor) -> None:  # into the flat gradient, as `Backward.add_into` does
+            nonlocal written
+            if is_large(size) and written <= size // 2 < written + parameter.nbytes:
+                traced.release_heap()
+            traced.add_mapped(0 if settings.accumulate > 1 else parameter.nbytes)
+            parameter.grad, written = None, written + parameter.nbytes
+
+        for each in trained:
+            each.register_post_accumulate_grad_hook(move)
+        traced.add_mapped(size if settings.accumulate > 1 else 0)
+        objective.resume_training()
+        with ExitStack() as stack:
+            if chosen := settings.checkpoint_activations:
+                from quorate.training.activation_checkpointing import ActivationCheckpoints
+
+                checkpoints = ActivationCheckpoints(objective.model, True if isinstance(chosen, bool) else chosen)
+                stack.enter_context(checkpoints.apply(False))
+            if settings.precision != "float32":
+                stack.enter_context(torch.autocast("cpu", getattr(torch, settings.precision)))
+            loss = objective(x, y)
+        loss.backward()
+
+    return _with_conversion(_trace(task, model, task.train, samples, run), model)
+
+
+def trace_evaluation(task: Task, model: nn.Module) -> PassMemory:
+    """Return the memory of an evaluation on the test data, with the outputs that it collects; see `trace_gradient`."""
+    if not len(task.test):
+        return PassMemory()
+    outputs = [0.0]
+
+    def run(objective: Objective, x: Any, y: Any, count: int, _: Allocations) -> None:
+        with torch.no_grad():
+            found = apply(objective.eval().model, x, **objective.targets(y))
+        outputs[0] = sum(each.nbytes for each in find_tensors(found)) / count
+
+    # A pass without gradients is linear in its samples, so that one is enough.
+    one = _trace(task, model, task.test, 1, run)
+    count = min(len(task.test), count_samples_at_once(outputs[0]))
+    if (count_at_once := getattr(model, "count_at_once", None)) is not None:  # the model divides a batch itself
+        count = min(count, count_at_once(task.tokens))
+    held = count_held_outputs(outputs[0] * len(task.test))
+    return _with_conversion(PassMemory(count * one.peak + held, 0.0, count * one.peak + held), model)
+
+
+def _with_conversion(found: PassMemory, model: nn.Module) -> PassMemory:
+    """Add the largest weight that is stored in a smaller form, and is converted as a whole while it is used."""
+    layers = [each for each in model.modules() if not isinstance(each, nn.Embedding)]
+    weights = [each for layer in layers for each in layer.parameters(recurse=False) if isinstance(each, FrozenWeight)]
+    size = max((each.numel() * each.element_size() for each in weights), default=0)
+    return PassMemory(found.peak + size, found.heap, found.resident + size)
+
+
+def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
+    """Follow a pass: with real tensors if they stay small, otherwise with fake ones."""
+    if not len(data):
+        raise NotTraced("the training data are not on this machine")
+    tensors = [*model.parameters(), *model.buffers()]
+    try:
+        with _quietly(), seeded(0, "cpu"):
+            if count_bytes(model) <= SMALL and all(each.is_cpu for each in tensors):
+                try:
+                    return _trace_real(task, model, data, samples, run)
+                except _TooLarge:
+                    pass
+            return _trace_fake(task, model, data, samples, run)
+    except _TooLarge:
+        raise NotTraced(f"a pass has more than {_MOST_OPERATORS:,} operators") from None
+    except Exception as error:
+        if type(error).__name__ in ("DataDependentOutputException", "DynamicOutputShapeException"):
+            raise NotTraced(f"what it computes depends on the values of tensors ({error})") from error
+        raise NotTraced(error.problem if isinstance(error, QuorateError) else describe_exception(error)) from error
+
+
+def _trace_real(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
+    count = min(samples, 2 if task.tokens else _REAL_SAMPLES)
+    x, y = data.take(torch.arange(count) % len(data), Rand(0), ("trial",))
+    objective = _copy_objective(task, model, lambda tensor: tensor.detach().clone())
+    of_weights = {tuple(sorted(each.shape)) for each in model.parameters()}
+    traced = _Pass(lambda tensor: 1 if tuple(sorted(tensor.shape)) in of_weights else samples / count)
+    with traced:
+        run(objective, x, y, count, traced)
+    return traced.result()
+
+
+def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    mode = FakeTensorMode(allow_non_fake_inputs=True)
+
+    def make_fake(tensor: Tensor, rows: int | None = None) -> Tensor:
+        with mode:
+            return torch.empty(tensor.shape if rows is None else (rows, *tensor.shape[1:]), dtype=tensor.dtype)
+
+    read = min(samples, _READ_SAMPLES)
+
+    def repeat(tensor: Tensor) -> Tensor:
+        if not tensor.dim() or len(tensor) != read:
+            return tensor
+        if tensor.is_floating_point() or tensor.nbytes * samples / read > _MOST_REAL:
+            return make_fake(tensor, samples)
+        return tensor.repeat(ceil(samples / read), *[1] * (tensor.dim() - 1))[:samples]
+
+    batch = data.take(torch.arange(read) % len(data), Rand(0), ("trial",))
+    objective = _copy_objective(task, model, make_fake)
+    x, y = tree_map_only(Tensor, repeat, batch)
+    traced = _Pass(lambda tensor: 1, make_fake)
+    with traced:
+        run(objective, x, y, samples, traced)
+    return traced.result()
+
+
+def _copy_objective(task: Task, model: nn.Module, convert: Callable[[Tensor], Tensor]) -> Objective:
+    """Return copies of a model and its loss with other tensors; layers that are unfrozen later are trained."""
+    later = first_steps(model, task.unfreeze)
+    memo: dict[int, Any] = {id(each): convert(each) for each in model.buffers()}
+    for name, each in model.named_parameters():
+        memo[id(each)] = nn.Parameter(convert(each), each.requires_grad or name in later)
+    for module in model.modules():
+        memo |= {id(each): convert(each) for each in vars(module).values() if isinstance(each, Tensor)}
+    if task.pretrained and (tokens := getattr(model, "tokens", None)) is not None:
+        memo[id(tokens)] = tokens  # a tokenizer is slow to copy
+    copied = copy.deepcopy(model, memo)
+    if (assume_packing := getattr(copied, "assume_packing", None)) is not None:
+        assume_packing()
+    loss = copy.deepcopy(task.loss, memo) if isinstance(task.loss, nn.Module) else task.loss
+    return Objective(copied, loss, task.l2, task.distance_correlation)
+
+
+class _Pass(Allocations):
+    """Follows a pass, and keeps it from taking much real memory.
+
+    Args:
+        factor: The factor of a tensor's size in the batch that is asked for.
+        make_fake: Replaces a tensor by a fake one; None if the pass is real.
+    """
+
+    def __init__(self, factor: Callable[[Tensor], float], make_fake: Callable[[Tensor], Tensor] | None = None) -> None:
+        super().__init__(self._weigh_tensor)
+        self._factor, self._make_fake, self._created = factor, make_fake, 0
+
+    def _weigh_tensor(self, tensor: Tensor, size: int) -> float:
+        self._created += size
+        return size * self._factor(tensor)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if self.operators > _MOST_OPERATORS or (self._make_fake is None and self._created > _MOST_REAL):
+            raise _TooLarge
+        if not types and _count_result(func, args) > _MOST_REAL // 8:  # such as a mask of all pairs of tokens
+            if self._make_fake is None:
+                raise _TooLarge
+            with self._make_fake(torch.empty(0)).fake_mode:  # type: ignore[attr-defined]
+                return super().__torch_dispatch__(func, types, args, kwargs)
+        return super().__torch_dispatch__(func, types, args, kwargs)
+
+    def result(self) -> PassMemory:
+        """Return what the pass has taken."""
+        return PassMemory(self.peak, self.heap, self.resident)
+
+
+def _count_result(func: Any, args: Any) -> int:
+    """Return the number of entries of the result, for operators that can return far more than they get; else 0."""
+    if func in (torch.ops.aten.ones.default, torch.ops.aten.zeros.default, torch.ops.aten.full.default):
+        return torch.Size(args[0]).numel()
+    if func in (torch.ops.aten.mm.default, torch.ops.aten.bmm.default, torch.ops.aten.addmm.default):
+        return int(args[-2].shape[:-1].numel() * args[-1].shape[-1])
+    if torch.Tag.pointwise not in func.tags:
+        return 0
+    entries, shapes = 1, [each.shape for each in args if isinstance(each, Tensor)]
+    for place in range(1, max(map(len, shapes), default=0) + 1):  # `torch.broadcast_shapes` imports sympy
+        entries *= max(shape[-place] for shape in shapes if len(shape) >= place)
+    return entries
+
+
+@contextmanager
+def _quietly() -> Iterator[None]:
+    """Suppress the warnings of a trial pass, and the tracebacks that fake tensors log."""
+    logger = logging.getLogger("torch._subclasses.fake_tensor")
+    was_disabled, logger.disabled = logger.disabled, True
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        logger.disabled = was_disabled
