@@ -23,6 +23,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils._device import _device_constructors
 from torch.utils._pytree import tree_leaves, tree_map
 
 from quorate.cli.commands import main
@@ -298,6 +299,7 @@ def install(patch: pytest.MonkeyPatch, gpus: int = 1) -> None:
     """Give this process GPUs of its own until the patch is undone."""
     from quorate.exchange.encoding import kernels
 
+    _device_constructors()  # cached: with the stand-ins in it, `torch.device("meta")` would have no effect any more
     BACKWARD_PASSES.clear()
     for module, derivative in (
         ("privacy.differential.example_level", "grad"),

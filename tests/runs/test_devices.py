@@ -187,10 +187,6 @@ def test_dp_sgd_clips_each_example_on_the_gpu(folder, tmp_path):
     compare_simulations(recipe, tmp_path, rtol=1e-5, atol=1e-7)  # the emulation has a loop in place of `vmap`
 
 
-_LORA_TOLERANCES = {"rtol": 0, "atol": 0 if ALL_CASES else 1e-4}
-"""Equal runs of the tiny Llama sometimes differ by about 1e-5; the cause is not known."""
-
-
 @pytest.fixture(scope="module", params=["llama", "gpt2"] if ALL_CASES else ["llama"])
 def pretrained(request, tmp_path_factory):
     """The folder of a tiny model; it is made before there is a GPU, for which libraries would load their kernels."""
@@ -203,15 +199,13 @@ def pretrained(request, tmp_path_factory):
 def test_lora_trains_in_the_simulator_and_on_clients(pretrained, folder, identities, tmp_path):
     task = {"name": "language_model", **SETTINGS["language_model"][0], "lora": {"r": 2}}
     task["model"] = str(pretrained)
-    drops = (
-        {"rtol": 1, "atol": 1} if pretrained.name == "gpt2" else _LORA_TOLERANCES
-    )  # each device draws its own dropout masks
+    drops = {"rtol": 1, "atol": 1} if pretrained.name == "gpt2" else {}  # each device draws its own dropout masks
     compare_simulations(make_recipe(folder, task=task, program=SYNCHRONOUS), tmp_path / "steps", **drops)
     recipe = make_recipe(folder, task=task, **FEDERATED)
     expected, _ = simulate(recipe, tmp_path / "cpu", "cuda" if pretrained.name == "gpt2" else "cpu")
     found, passes = federate(run_folder.recipe_of(tmp_path / "cpu"), tmp_path, identities, device="cuda")
     assert passes >= 4
-    torch.testing.assert_close(found, expected, **_LORA_TOLERANCES)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
 _LEAVES = {"event": [{"at": 0.0001, "kind": "crash", "ranks": [2]}]}
