@@ -21,6 +21,7 @@ LARGE_MODEL = 1 << 25
 LARGEST_IN_HEAP = _MOST
 """Bytes from which a tensor of a run has memory of its own, which goes back to the system when it is freed."""
 _scale = ContextVar("scale", default=1.0)
+_is_trained = ContextVar[bool | None]("is_trained", default=None)
 
 
 def is_large(size: int) -> bool:
@@ -41,6 +42,21 @@ def stand_in_for_larger(factor: float) -> Iterator[None]:
         yield
     finally:
         _scale.reset(token)
+
+
+@contextmanager
+def announce_use(is_trained: bool) -> Iterator[None]:
+    """Say for a while whether the weights that are loaded will be trained in float32, or stay in their files."""
+    token = _is_trained.set(is_trained)
+    try:
+        yield
+    finally:
+        _is_trained.reset(token)
+
+
+def get_announced_use() -> bool | None:
+    """Return what `announce_use` has said; None outside it."""
+    return _is_trained.get()
 
 
 def _set(parameter: int, value: int) -> None:

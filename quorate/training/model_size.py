@@ -19,9 +19,8 @@ from torch.nn.parameter import is_lazy
 from quorate.core import limits
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seeded
+from quorate.core.memory import get_announced_use
 from quorate.tasks import Task
-from quorate.tasks.models.module_copies import ModuleCopies
-from quorate.tasks.models.pretrained import get_announced_use, without_weights
 from quorate.training.unfreezing import first_steps
 
 SMALLER = "write smaller sizes in [task], or use a machine with more memory"
@@ -64,6 +63,9 @@ def build_without_weights(task: Task) -> nn.Module | None:
 
     A large model is on the device "meta". A small one is real, because initialising a layer there imports the compiler.
     """
+    from quorate.tasks.models.module_copies import ModuleCopies
+    from quorate.tasks.models.pretrained import without_weights
+
     if isinstance(task.model, ModuleCopies):
         model: nn.Module | None = task.model.module
     else:

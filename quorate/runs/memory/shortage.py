@@ -15,7 +15,6 @@ from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
-from quorate.runs.pipelines import is_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.call_mode import find_tensors
 from quorate.training.evaluation import MOST_SAMPLES
@@ -86,7 +85,8 @@ def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
 def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
     """Return a warning if the training does not fit into a machine of [cluster]."""
     smallest, needed = find_smallest_machine(recipe), _keep_tensors(found.trainer)
-    if smallest is None or needed.total <= smallest[0] or is_pipeline(recipe):  # whose stages are fitted to machines
+    is_cut_to_fit = recipe.tables["program"]["name"] == "pipeline"  # each stage for its own machine
+    if smallest is None or needed.total <= smallest[0] or is_cut_to_fit:
         return []
     available, rank = smallest
     subject = f"the training of a {'client' if 'client' in found.roles else 'worker'} would take"

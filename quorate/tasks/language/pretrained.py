@@ -21,6 +21,7 @@ from torch.nn import functional
 
 from quorate.core import extras
 from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.memory import announce_use
 from quorate.core.registry import short
 from quorate.tasks.language.generation_config import describe_unused
 from quorate.tasks.language.generation_paths import (
@@ -47,7 +48,7 @@ from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.frozen_weights import FrozenWeight, keep_as_stored
-from quorate.tasks.models.pretrained import announce_use, loading, tokenizer
+from quorate.tasks.models.pretrained import loading, tokenizer
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
 _QUANTIZED = (

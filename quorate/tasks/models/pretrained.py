@@ -20,7 +20,6 @@ from quorate.core.registry import short
 from quorate.tasks.data_gate import DataGate, DataRefused, get_gate
 
 _without_weights = ContextVar("without_weights", default=False)
-_is_trained = ContextVar[bool | None]("is_trained", default=None)
 
 
 class ModelName(str):
@@ -52,21 +51,6 @@ def without_weights() -> Iterator[None]:
         yield
     finally:
         _without_weights.reset(token)
-
-
-@contextmanager
-def announce_use(is_trained: bool) -> Iterator[None]:
-    """Say for a while whether the weights that are loaded will be trained in float32, or stay in their files."""
-    token = _is_trained.set(is_trained)
-    try:
-        yield
-    finally:
-        _is_trained.reset(token)
-
-
-def get_announced_use() -> bool | None:
-    """Return what `announce_use` has said; None outside it."""
-    return _is_trained.get()
 
 
 def is_without_weights() -> bool:
