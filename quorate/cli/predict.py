@@ -86,15 +86,16 @@ def predict(
 
     if private and device not in (None, "cpu"):
         raise RunError("a private prediction computes on the CPU only", "leave out --device")
-    chosen = set_up_device("cpu" if private else device, threads, allows_mps=True)
     if run_folder.read(run)["task"] == "streamed_clicks":
-        if private or device not in (None, "cpu") or (client, cluster, protocol) != (None, None, None):
+        if private or device not in (None, "cpu", "auto") or (client, cluster, protocol) != (None, None, None):
             raise RunError(
                 "a run of `streamed_clicks` predicts with its one model, on the CPU",
                 "give only a file, --out, --data, --threads or --json",
             )
+        set_up_device("cpu", threads)
         _predict_clicks(run, inputs, out, data, as_json)
         return
+    chosen = set_up_device("cpu" if private else device, threads, allows_mps=True)
     load = final_model.load if private or inputs is None else final_model.load_for_inputs
     final = load(run, data, client)
     if private:

@@ -12,6 +12,7 @@ validation); Weinberger et al., "Feature hashing for large scale multitask learn
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -72,8 +73,8 @@ def streamed_clicks(
         RecipeError: If a number is out of range.
         DataError: If a file is missing or not valid, or the test rows are all of one class.
     """
-    from quorate.tasks.columns.tables import files_of
     from quorate.tasks.streaming.columns import Schema, complete_schema, read_layout
+    from quorate.tasks.streaming.notes import describe_label_shift, describe_lost_numbers
     from quorate.tasks.streaming.parsing import BlockParser
     from quorate.tasks.streaming.stream import ClickStream
 
@@ -87,7 +88,7 @@ def streamed_clicks(
     require_factors(factors)
     if test_rows < 2:
         raise RecipeError(f"`test_rows` must be at least 2; got {test_rows}", "test_rows = 100000")
-    paths, test_paths = files_of(data, file), files_of(data, test_file)
+    paths, test_paths = _find_files(data, file), _find_files(data, test_file)
     if not paths:
         raise RecipeError("`file` names no file", 'file = "clicks.tsv"')
     resolved = [path.resolve() for path in (*paths, *test_paths)]
@@ -108,7 +109,7 @@ def streamed_clicks(
         tested = f"the last {len(test):,} rows, which are held out"
     if not 0 < (clicked := int(test.y.sum())) < len(test):
         raise DataError(
-            f"{clicked} clicks are among the test rows, {tested}, but both classes are needed",
+            f"{'all' if clicked else 'none'} of the test rows are clicks, but both classes are needed ({tested})",
             "shuffle the rows if they are sorted by their label, or use more `test_rows`",
         )
     first = train.load(0, min(_FIRST_ROWS, len(train))).y
@@ -122,6 +123,8 @@ def streamed_clicks(
             for each in parsers
             if each.layout.titles
         ),
+        *describe_label_shift(first[: math.ceil(len(train) / 4)], test.y),
+        *describe_lost_numbers(parsers[0].layout, schema),
     ]
     factors = factors if model == "factorisation_machine" else 0
     return SparseTask(
@@ -146,6 +149,17 @@ def compute_log_odds(rows: Tensor, x: Tensor) -> Tensor:
         return output
     v = rows[:, 1:].index_select(0, x[:, :-1].reshape(-1)).view(len(x), x.shape[1] - 1, -1)
     return output + (v.sum(dim=1).square() - v.square().sum(dim=1)).sum(dim=1) / 2
+
+
+def _find_files(data: Path | None, names: str | Sequence[str]) -> list[Path]:
+    """Return the files of names and patterns; among the matches of a pattern, `day_2` comes before `day_10`."""
+    from quorate.tasks.columns.tables import files_of
+
+    def split_numbers(path: Path) -> list[str | int]:
+        return [int(part) if place % 2 else part for place, part in enumerate(re.split(r"(\d+)", str(path)))]
+
+    listed = [names] if isinstance(names, str) else names
+    return [path for name in listed for path in sorted(files_of(data, name), key=split_numbers)]
 
 
 def _join(names: Sequence[str]) -> str:

@@ -104,6 +104,9 @@ def test_a_missing_gpu_is_never_silent(monkeypatch, capsys, tmp_path):
     recipe = write_short(tmp_path, processes={"device": "cuda"})
     for device, reason in (("cuda", "finds no GPU"), ("mps", "federated programs only"), ("gpu", "got `gpu`")):
         assert reason in refusal(monkeypatch, capsys, "run", recipe, "--out", tmp_path / "run", "--device", device)
+    real = ("run", recipe, "--workers", 2, "--out", tmp_path / "run", "--device", "cuda")
+    assert "finds no GPU" in refusal(monkeypatch, capsys, *real)
+    assert not (tmp_path / "run").exists()
     assert "CUDA_VISIBLE_DEVICES" in refusal(monkeypatch, capsys, "run", recipe, "--workers", 2, "--device", "cuda:1")
     assert call(monkeypatch, "run", recipe, "--out", tmp_path / "run") == 0
     assert 'computing on the CPU: the recipe has `device = "cuda"`' in capsys.readouterr().err

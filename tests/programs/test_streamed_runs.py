@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch.nn import functional
 
 from quorate.core.errors import QuorateError, RecipeError
+from quorate.runs import engines
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.tasks import streamed_clicks
@@ -78,7 +79,7 @@ def test_a_run_and_its_predictions_are_those_of_a_plain_loop(storage, tmp_path, 
     _, *written = csv.reader((tmp_path / "out.csv").read_text().splitlines())
     assert [float(value) for _, value in written] == pytest.approx(expected, rel=1e-5)
     new.write_text(join([["user", "site", "price", "ID"], [*ROWS[0][:1:-1], "=1+1"]]))
-    assert call(monkeypatch, "predict", tmp_path / "run", new) == 0
+    assert call(monkeypatch, "predict", tmp_path / "run", new, "--device", "auto") == 0
     assert capsys.readouterr().out == f"id,probability\n'=1+1,{written[0][1]}\n"
     new.write_text(join([["user", "site"], ["1", "a"]]))
     assert "has no column `price`" in refusal(monkeypatch, capsys, "predict", tmp_path / "run", new)
@@ -100,6 +101,16 @@ def test_real_workers_end_with_the_bits_of_simulated_ones(tmp_path):
     recipe = load(write(tmp_path))
     simulated, real = (run(recipe, 2, tmp_path / run.__name__, tmp_path) for run in (runs.simulate, runs.processes))
     assert real["parameters_sha256"] == simulated["parameters_sha256"]
+
+
+def test_real_workers_take_auto_for_the_cpu(tmp_path):
+    recipe, engine, lines = load(write(tmp_path)), engines.of("processes"), []
+    assert engine.configure(recipe, "auto", None, lines.append)[1]["device"] == "cpu"
+    assert lines == ["real workers of `sparse_server` train on the CPU only"]
+    with pytest.raises(RecipeError, match="CPU only, but `--device cuda` is given"):
+        engine.configure(recipe, "cuda", None, lines.append)
+    with pytest.raises(RecipeError, match="of elastic runs train on the CPU only"):
+        engines.of("elastic").configure(recipe, "cuda", None, lines.append)
 
 
 def test_check_finds_the_bad_row_at_which_a_run_stops(tmp_path, monkeypatch, capsys):

@@ -51,17 +51,35 @@ def test_each_form_of_a_file_has_the_features_of_a_plain_loop(form, tmp_path):
 
 
 def test_any_range_of_several_files_can_be_read(tmp_path):
-    (tmp_path / "day_1").write_bytes(gzip.compress(join(TABLE[:91]).encode()))
-    (tmp_path / "day_2").write_text(join(ROWS[90:], "\t"))
+    (tmp_path / "day_2").write_bytes(gzip.compress(join(TABLE[:91]).encode()))
+    (tmp_path / "day_10").write_text(join(ROWS[90:], "\t"))
     (tmp_path / "test").write_text(join(TABLE))
     task = streamed_clicks(data=tmp_path, file="day_*", test_file="test", columns=HEADER, **SETTINGS)
     assert "the first 20 of the 140 rows" in task.notes[0]
     assert task.notes[2] == "columns that are not used: id"
     for start, stop in ((0, 1), (70, 90), (89, 91), (90, 140), (139, 140)):
         assert task.train.load(start, stop).x.tolist() == hash_rows(ROWS[start:stop])
-    (tmp_path / "day_2").write_text(join(ROWS[90:100], "\t"))
+    (tmp_path / "day_10").write_text(join(ROWS[90:100], "\t"))
     with pytest.raises(DataError, match="has lost rows since the run began"):
         task.train.load(90, 140)
+
+
+@pytest.mark.parametrize(
+    ("rows", "numbers", "note"),
+    [
+        (ROWS, ["price"], None),
+        (sorted(make_rows(600), key=lambda row: row[1]), ["price"], "0.0% of the first 150 training rows are clicks"),
+        (sorted(ROWS, key=lambda row: row[1], reverse=True), ["price"], "100.0% of the first 35 training rows"),
+        ([[*row[:2], str(n / 2000), *row[3:]] for n, row in enumerate(ROWS)], ["price"], "all fall into one bin"),
+        ([[*row[:2], str(n / 4), *row[3:]] for n, row in enumerate(ROWS)], ["price"], None),
+        ([[*row[:2], str(n / 4), *row[3:]] for n, row in enumerate(ROWS)], [], "`price` has decimal numbers"),
+    ],
+)
+def test_sorted_labels_and_lost_numbers_are_noted(rows, numbers, note, tmp_path):
+    (tmp_path / "log").write_text(join([HEADER, *rows]))
+    (tmp_path / "test").write_text(join(TABLE))
+    notes = streamed_clicks(data=tmp_path, file="log", test_file="test", numbers=numbers).notes[3:]
+    assert [note in each for each in notes] == [True] * (note is not None)
 
 
 @pytest.mark.parametrize("end", ["\n", "\t\n"])

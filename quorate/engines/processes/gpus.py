@@ -39,7 +39,9 @@ def choose_gpu(rank: int) -> torch.device:
         RunError: if there is none.
     """
     if not torch.cuda.is_available():
-        raise RunError("GPUs are requested, but torch finds none on this machine", 'device = "cpu" in [processes]')
+        raise RunError(
+            "GPUs are requested, but torch finds none on this machine", '--device cpu, or device = "cpu" in [processes]'
+        )
     device = torch.device("cuda", find_local_rank(rank) % torch.cuda.device_count())
     torch.cuda.set_device(device)
     return device

@@ -43,12 +43,14 @@ class Engine:
     `shows_progress`: the process that starts a run knows its progress; otherwise, one that it starts draws it.
     `holds_folder`: the process that carries out a run holds its folder; otherwise, one that it starts does.
     `one_process`: it runs all ranks, so that one process writes each checkpoint; otherwise, each rank does.
+    `on_gpus`: its workers can compute on GPUs.
     """
 
     simulated: ClassVar[bool] = False
     shows_progress: ClassVar[bool] = True
     holds_folder: ClassVar[bool] = True
     one_process: ClassVar[bool] = False
+    on_gpus: ClassVar[bool] = True
     device = "cpu"
     """The device that `configure` has chosen for a new run."""
 
@@ -111,8 +113,16 @@ class Engine:
                 f"each real worker takes a GPU of its own, so --device takes cpu, cuda or auto; got `{device}`",
                 "--device cuda; the variable CUDA_VISIBLE_DEVICES selects among the GPUs",
             )
+        kind = workloads.of(recipe, recipe.workers)
+        if device in ("cuda", "auto") and not (kind.on_gpus and self.on_gpus):
+            owner = f"`{recipe.tables['program']['name']}`" if self.on_gpus else f"{self.name} runs"
+            limit = f"real workers of {owner} train on the CPU only"
+            if device == "cuda":
+                raise RecipeError(f"{limit}, but `--device cuda` is given", "--device cpu")
+            log(limit)
+            device = "cpu"
         recipe = with_settings(recipe, "processes", device=device, threads=threads)
-        workloads.of(recipe, recipe.workers).require_device(recipe)
+        kind.require_device(recipe)
         return recipe, {"device": recipe.processes.device, "threads": recipe.processes.threads}
 
     def inform(self, where: Path) -> None:

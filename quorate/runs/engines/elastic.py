@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from secrets import token_hex
-from typing import Any
+from typing import Any, ClassVar
 
 from quorate.core.log import Problem
 from quorate.core.settings import EarlyStoppingSettings
@@ -31,6 +31,8 @@ class Elastic(Engine):
     Args:
         options: of a new run; a resumed one has those of its folder.
     """
+
+    on_gpus: ClassVar[bool] = False
 
     def __init__(self, options: Options | None = None) -> None:
         self.options = options or Options()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
+from quorate.core.devices import resolve_device
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.launcher import launch
 from quorate.runs import run_folder
@@ -34,6 +35,15 @@ class Processes(Engine):
         from quorate.runs import process_worker
 
         return process_worker.torchrun(create, progress, recipe.processes.timeout, data, self.own_folder)[1]
+
+    def configure(
+        self, recipe: Recipe, device: str | None, threads: int | None, log: Log
+    ) -> tuple[Recipe, dict[str, Any]]:
+        """Refuse `--device cuda` on a machine without a GPU, before a folder is written or a worker is started."""
+        configured = super().configure(recipe, device, threads, log)
+        if device == "cuda" and not under_torchrun():
+            resolve_device(device)
+        return configured
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task; of a launcher's processes, each may have the data of its own rank only."""
