@@ -32,9 +32,9 @@ from quorate.training.gradient import Objective, apply, describe_exception
 from quorate.training.model_size import SMALL, count_bytes
 from quorate.training.unfreezing import first_steps
 
-_REAL_SAMPLES = 16  # of a real pass, from which a larger batch is extrapolated
+_REAL_SAMPLES = (3, 5, 7, 11, 13, 17, 19, 23)  # of a real pass, from which a larger batch is extrapolated
 _READ_SAMPLES = 4  # that are read for a fake pass, and repeated
-_MOST_REAL = 1 << 27  # bytes that a real pass may take
+_MOST_REAL, _MOST_CREATED = 1 << 27, 1 << 29  # bytes of one real tensor; and of all that a real pass creates in turn
 _MOST_OPERATORS = 30_000  # of a fake pass, without views
 
 
@@ -148,7 +148,9 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
 
 
 def _trace_real(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
-    count = min(samples, 2 if task.tokens else _REAL_SAMPLES)
+    # Tensors with the shape of a weight don't grow with the batch. With this number of samples, no other one has it.
+    unlike = (each for each in _REAL_SAMPLES if all(weight.numel() % each for weight in model.parameters()))
+    count = min(samples, next(unlike, _REAL_SAMPLES[-1]))
     x, y = data.take(torch.arange(count) % len(data), Rand(0), ("trial",))
     objective = _copy_objective(task, model, lambda tensor: tensor.detach().clone())
     of_weights = {tuple(sorted(each.shape)) for each in model.parameters()}
@@ -219,7 +221,7 @@ class _Pass(Allocations):
         return size * self._factor(tensor)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if self.operators > _MOST_OPERATORS or (self._make_fake is None and self._created > _MOST_REAL):
+        if self.operators > _MOST_OPERATORS or (self._make_fake is None and self._created > _MOST_CREATED):
             raise _TooLarge
         if not types and _count_result(func, args) > _MOST_REAL // 8:  # such as a mask of all pairs of tokens
             if self._make_fake is None:

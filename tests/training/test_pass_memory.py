@@ -43,3 +43,9 @@ def test_a_model_that_branches_on_values_is_not_guessed():
     model = Branching(3, 1, device="meta")
     with pytest.raises(NotTraced, match="depends on the values of tensors"):
         trace_gradient(make_task(model), model, 4)
+
+
+@pytest.mark.parametrize("width", [2, 3, 15, 16])
+def test_activations_grow_with_the_batch_even_if_a_few_samples_have_the_shape_of_a_weight(width):
+    model = nn.Sequential(nn.Linear(3, width), nn.Linear(width, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
+    assert trace_gradient(make_task(model), model, 10_000).peak == pytest.approx(3 * 4 * WIDTH * 10_000, rel=0.05)
