@@ -27,8 +27,23 @@ BASELINES = {"alone": "clients that train alone", "pooled": "training on pooled 
 INITIAL = "the model before the training"
 LABELS = {"accuracy": "accuracy", "auc": "AUC", "test_loss": "test loss"}
 _FREQUENT = 0.75  # share of one class from which accuracy says little
+_SAME_SCALE = 0.02  # largest difference between a model's accuracies on two test sets that count as alike
 _SHOWN = 50  # largest number of workers, and of classes, whose samples are counted
 _RANKED = 20_000  # test samples of an AUC
+
+
+def is_comparable(comparison: Mapping[str, Any], accuracy: float | None) -> bool:
+    """Return whether the clients' baselines may stand beside a run's accuracy on the common test data.
+
+    Clients measure on their own samples, or weight the classes by their own shares. So the federated model must have
+    about the same accuracy by both methods.
+
+    Args:
+        comparison: The `comparison` of `run.json`.
+        accuracy: The model's accuracy on the common test data.
+    """
+    mean: float | None = (comparison.get("federated") or {}).get("mean")
+    return accuracy is not None and mean is not None and abs(mean - accuracy) <= _SAME_SCALE
 
 
 @dataclass
@@ -146,7 +161,7 @@ class Evidence:
             values[INITIAL] = self.tested.measures(self.tested.training.initial()).get(self.measure)
         values |= {name: each.get(self.measure) for name, each in self.baselines.items()}
         clients = self.facts.get("comparison") or {}
-        if clients.get("measure") == self.measure == "accuracy":
+        if clients.get("measure") == self.measure == "accuracy" and is_comparable(clients, self.value):
             values |= {name: clients[kind]["mean"] for kind, name in BASELINES.items() if clients.get(kind)}
         return {name: value for name, value in values.items() if value is not None and isfinite(value)}
 
