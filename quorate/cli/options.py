@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -9,7 +10,8 @@ import typer
 
 from quorate.cli.completion import complete_cluster, complete_recipe, complete_tracker
 from quorate.cli.elapsed_time import elapsed_seconds
-from quorate.core.files import to_json
+from quorate.core.files import to_json, typed
+from quorate.core.log import print_event
 from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
 from quorate.runs.progress import progress_bar as progress_bar
@@ -27,8 +29,28 @@ RecipeFile = Annotated[
     ),
 ]
 RunFolder = Annotated[Path, typer.Argument(help="A run's folder.", show_default=False)]
+
+
+def _note_replaced_data(context: typer.Context, data: Path | None) -> Path | None:
+    """Say so if the variable QUORATE_DATA replaces the data folder of the command's run, and that folder exists."""
+    source, run = context.get_parameter_source("data"), context.params.get("run")
+    if data is None or not run or context.resilient_parsing or source is None or source.name != "ENVIRONMENT":
+        return data
+    try:
+        stored = Path(json.loads((Path(run) / "run.json").read_text())["data"])
+        is_replaced = stored.is_dir() and stored.resolve() != data.resolve()
+    except (OSError, ValueError, KeyError, TypeError):  # no data folder, or no run, which the command reports
+        return data
+    if is_replaced:
+        print_event(f"QUORATE_DATA replaces the run's data folder by `{data}`; to keep it, add --data {typed(stored)}")
+    return data
+
+
 Data = Annotated[
-    Path | None, typer.Option(envvar="QUORATE_DATA", help="Folder of data sets, for tasks that read files.")
+    Path | None,
+    typer.Option(
+        envvar="QUORATE_DATA", callback=_note_replaced_data, help="Folder of data sets, for tasks that read files."
+    ),
 ]
 Machines = Annotated[
     Path | None,

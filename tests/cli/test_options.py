@@ -4,9 +4,10 @@ import json
 from types import SimpleNamespace
 
 import pytest
+import typer
 
 from quorate.cli import elapsed_time
-from quorate.cli.options import print_result
+from quorate.cli.options import Data, RunFolder, print_result
 
 RESULT = {
     "accuracy": 0.95,
@@ -47,3 +48,32 @@ def test_a_task_without_accuracy_has_none_told(capsys):
 def test_the_last_line_is_the_result_if_it_is_wanted(capsys):
     print_result(RESULT, FACTS, True)
     assert json.loads(capsys.readouterr().out.splitlines()[-1]) == RESULT
+
+
+@pytest.mark.parametrize(
+    ("stored", "words", "is_said"),
+    [
+        ("own", [], True),
+        ("own", ["--data", "other"], False),
+        ("shared", [], False),
+        ("gone", [], False),
+        (None, [], False),
+    ],
+)
+def test_a_note_says_when_the_variable_replaces_the_data_of_a_run(
+    stored, words, is_said, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("QUORATE_DATA", str(tmp_path / "shared"))
+    for name in ("own", "shared"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "run.json").write_text(json.dumps({"data": stored}))
+    app = typer.Typer(add_completion=False)
+
+    @app.command()
+    def resume(run: RunFolder, data: Data = None):
+        print(data.name)
+
+    app([".", *words], standalone_mode=False)
+    note = f"QUORATE_DATA replaces the run's data folder by `{tmp_path / 'shared'}`; to keep it, add --data own\n"
+    assert capsys.readouterr() == ("other\n" if words else "shared\n", note * is_said)
