@@ -37,3 +37,10 @@ def test_ends_are_those_of_tokenizer_template_and_configs(tmp_path):
     configs = SimpleNamespace(eos_token_id=[5, 6]), SimpleNamespace(eos_token_id=7), SimpleNamespace(), None
     assert Pretrained(own, *configs).ends == {0, 5, 6, 7, own.convert_tokens_to_ids("</turn>")}
     assert Bytes().ends == {256}
+
+
+def test_blanks_before_punctuation_are_decoded_as_the_model_wrote_them(tmp_path):
+    own = tokenizer(str(tiny(tmp_path)))
+    own.clean_up_tokenization_spaces = True
+    tokens = Pretrained(own)
+    assert tokens.decode(tokens.encode("a.")) == "a ."  # this tokenizer joins its tokens by blanks
