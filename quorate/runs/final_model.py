@@ -38,6 +38,7 @@ from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_onc
 from quorate.training.gradient import Objective
 from quorate.training.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
+from quorate.training.unfreezing import first_steps
 
 
 class Final(NamedTuple):
@@ -356,11 +357,18 @@ def to_pretrained(final: Final, where: Path) -> Path:
     """Write a folder that `from_pretrained` loads, of `transformers` or `peft`.
 
     Raises:
-        QuorateError: if the model is of neither, or the folder can't be written.
+        QuorateError: if the model is of neither, or the folder would lack trained weights or can't be written.
     """
     save: Any = getattr(final.module, "save_pretrained", None)
     if save is None:
         raise RunError("the model has no `save_pretrained`, as those of `transformers` have", "--format safetensors")
+    is_exported = getattr(final.module, "is_exported", None)
+    for name in first_steps(final.module, final.task.unfreeze):
+        if is_exported is not None and not is_exported(name):
+            raise RunError(
+                f"a folder for `peft` holds only adapters, but [unfreeze] also trains `{name}`",
+                "--format safetensors writes all trained weights; `generate` and `serve` use them, too",
+            )
     try:
         save(str(where))
     except OSError as error:

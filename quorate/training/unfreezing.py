@@ -27,6 +27,7 @@ def first_steps(model: nn.Module, unfreeze: Mapping[str, int]) -> dict[str, int]
     aliases = [(name, names[id(each)]) for name, each in model.named_parameters(remove_duplicate=False)]
     for key, step in unfreeze.items():
         matching = {name for alias, name in aliases if alias.startswith(f"{key}.") or fnmatchcase(alias, key)}
+        matching = matching or {name for alias, name in aliases if fnmatchcase(alias, f"{key}.*")}  # of modules
         if not matching:
             depth = key.removesuffix(".*").count(".") + 1
             known = {".".join(alias.split(".")[:depth]) for alias, _ in aliases}

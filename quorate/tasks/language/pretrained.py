@@ -229,13 +229,18 @@ class PretrainedModel(LanguageModel):
         """Write the adapters, or the whole model in the dtype of its base, and the tokenizer."""
         if self._has_adapters:
             state = {name: each for name, each in self.model.state_dict().items() if not isinstance(each, FrozenWeight)}
-            self.model.save_pretrained(str(folder), state_dict=state)
+            # The embeddings are those of the base model. Left to decide that, `peft` asks the hub, or warns.
+            self.model.save_pretrained(str(folder), state_dict=state, save_embedding_layers=False)
         elif self._checkpoint is None:
             self.model.save_pretrained(str(folder))
         else:
             with _cast(self.model, self._checkpoint.dtypes), self._with_all_ends():
                 self.model.save_pretrained(str(folder))
         self.tokens.save_pretrained(str(folder))
+
+    def is_exported(self, name: str) -> bool:
+        """Return whether `save_pretrained` writes the parameter of this name."""
+        return not self._has_adapters or ".lora_" in name
 
     @property
     def export_note(self) -> str | None:

@@ -3,7 +3,7 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.core.errors import RecipeError
+from quorate.core.errors import RecipeError, RunError
 from quorate.runs import final_model
 from quorate.tasks.language.packing import packed
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
@@ -50,6 +50,25 @@ def test_only_adapters_are_trained_stored_and_exported(tmp_path, a):
     assert torch.allclose(loaded(tokens).logits[0, -1], own, atol=1e-5)
     assert not torch.allclose(final.module.model.get_base_model()(tokens).logits, torch.zeros(1))
     assert run.result["metrics"]["perplexity"] > 1
+
+
+@pytest.mark.integration
+def test_adapters_are_not_exported_without_the_layers_that_were_trained_with_them(tmp_path):
+    folder = tiny(tmp_path / "model")
+    (tmp_path / "a.txt").write_text("the quick brown fox " * 20)
+    task = {"name": "language_model", "file": "a.txt", "length": 16, "model": str(folder), "lora": {"r": 2}}
+    quorate.run(RECIPE | {"task": task, "unfreeze": {"*.h.1.mlp": 1}}, data=tmp_path, out=tmp_path / "run")
+    with pytest.raises(RunError, match=r"only adapters, but .* trains `.*h\.1\.mlp\.c_fc\.weight`"):
+        final_model.to_pretrained(final_model.load_for_inputs(tmp_path / "run"), tmp_path / "adapter")
+    assert not (tmp_path / "adapter").exists()
+
+
+@pytest.mark.integration
+def test_adapters_of_embeddings_are_exported_without_the_embeddings(tmp_path):
+    model = PretrainedModel(str(tiny(tmp_path / "base", "llama")), 16, Lora(r=2, targets=("embed_tokens",)))
+    model.save_pretrained(tmp_path / "adapters")
+    names = load_file(tmp_path / "adapters" / "adapter_model.safetensors")
+    assert {name.split(".")[-1] for name in names} == {"lora_embedding_A", "lora_embedding_B"}
 
 
 def test_layers_without_the_name_of_a_target_are_refused_with_the_names_that_fit(tmp_path):
