@@ -14,8 +14,8 @@ PYTHON, DATA, FROZEN, TRAINED = "Python and libraries", "data", "frozen weights"
 OPTIMIZER, CODEC, COPIES = "optimizer state", "codec state", "gradients and other copies"
 CLIENTS, ACTIVATIONS, EVALUATION = "state of clients", "activations", "evaluation"
 
-_TORCH, _TRANSFORMERS = 330e6, 200e6
-"""Resident bytes of a run with a tiny model, with PyTorch for CPUs; and what importing `transformers` adds."""
+_TORCH, _TRANSFORMERS = 330e6, 420e6
+"""Resident bytes of a run with a tiny model, with PyTorch for CPUs; and what `transformers` and `peft` add to it."""
 
 
 class Estimate(NamedTuple):
