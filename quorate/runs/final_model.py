@@ -349,7 +349,10 @@ def to_safetensors(final: Final, where: Path) -> Path:
     facts = run_folder.read(final.run)
     metadata = {"recipe": str(facts["recipe"]), "task": str(facts["task"]), "quorate": str(facts["quorate"])}
     metadata |= {} if final.client is None else {"client": str(final.client)}
-    held = {name: tensor.detach().clone().contiguous() for name, tensor in final.module.state_dict().items()}
+    # The state dict of a model with adapters leaves out all of its base, also the layers that were unfrozen.
+    unfrozen = {name: final.module.get_parameter(name) for name in first_steps(final.module, final.task.unfreeze)}
+    state = unfrozen | final.module.state_dict()
+    held = {name: tensor.detach().clone().contiguous() for name, tensor in state.items()}
     return _written(where, save(held, metadata))
 
 

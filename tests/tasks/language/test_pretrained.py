@@ -58,8 +58,11 @@ def test_adapters_are_not_exported_without_the_layers_that_were_trained_with_the
     (tmp_path / "a.txt").write_text("the quick brown fox " * 20)
     task = {"name": "language_model", "file": "a.txt", "length": 16, "model": str(folder), "lora": {"r": 2}}
     quorate.run(RECIPE | {"task": task, "unfreeze": {"*.h.1.mlp": 1}}, data=tmp_path, out=tmp_path / "run")
+    final = final_model.load_for_inputs(tmp_path / "run")
+    exported = load_file(final_model.to_safetensors(final, tmp_path / "model.safetensors"))
+    torch.testing.assert_close(exported, load_file(tmp_path / "run" / "parameters.safetensors"), rtol=0, atol=0)
     with pytest.raises(RunError, match=r"only adapters, but .* trains `.*h\.1\.mlp\.c_fc\.weight`"):
-        final_model.to_pretrained(final_model.load_for_inputs(tmp_path / "run"), tmp_path / "adapter")
+        final_model.to_pretrained(final, tmp_path / "adapter")
     assert not (tmp_path / "adapter").exists()
 
 
