@@ -372,6 +372,13 @@ def to_pretrained(final: Final, where: Path) -> Path:
                 f"a folder for `peft` holds only adapters, but [unfreeze] also trains `{name}`",
                 "--format safetensors writes all trained weights; `generate` and `serve` use them, too",
             )
+    if is_exported is not None and (weights := final.task.weights) is not None:
+        for name in _read(weights / "parameters.safetensors" if weights.is_dir() else weights):
+            if not is_exported(name):
+                raise RunError(
+                    f"a folder for `peft` holds only adapters, but `weights` replaces `{name}` of the base model",
+                    "use `generate`, `serve`, or `quorate.load(RUN).model` in Python",
+                )
     try:
         save(str(where))
     except OSError as error:

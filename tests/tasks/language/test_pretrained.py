@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -63,6 +65,9 @@ def test_adapters_are_not_exported_without_the_layers_that_were_trained_with_the
     torch.testing.assert_close(exported, load_file(tmp_path / "run" / "parameters.safetensors"), rtol=0, atol=0)
     with pytest.raises(RunError, match=r"only adapters, but .* trains `.*h\.1\.mlp\.c_fc\.weight`"):
         final_model.to_pretrained(final, tmp_path / "adapter")
+    further = final._replace(task=replace(final.task, unfreeze={}, weights=tmp_path / "run"))
+    with pytest.raises(RunError, match="`weights` replaces"):
+        final_model.to_pretrained(further, tmp_path / "adapter")
     assert not (tmp_path / "adapter").exists()
 
 
