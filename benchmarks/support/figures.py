@@ -27,7 +27,7 @@ from benchmarks.support.paths import RESULTS, ROOT, module_name
 
 QUICK = RESULTS / "quick"
 PRINT_ONLY = "QUORATE_BENCHMARK_PRINT_ONLY"  # the environment variable that keeps figures from being stored
-_BUSY = 0.5  # processes that were running or waiting at the start, from which on a machine was not idle
+_BUSY = 0.25  # cores at work before or after a benchmark, from which on a machine was not idle
 _recorded: list[dict[str, Any]] = []
 
 
@@ -75,7 +75,7 @@ def run(main: Callable[[], object]) -> None:
     """
     _require_one_package()
     os.environ.setdefault("QUORATE_EXPERIMENTS", "0")  # many benchmarks train bad models on purpose
-    load = os.getloadavg()[0]
+    load = _count_busy_cores()
     began = time.perf_counter()
     try:
         main()
@@ -89,11 +89,25 @@ def run(main: Callable[[], object]) -> None:
             "date": datetime.date.today().isoformat(),
             "commit": _commit(),
             **machine(),
-            "idle": load < _BUSY,
+            "idle": max(load, _count_busy_cores()) < _BUSY,
             "seconds": round(time.perf_counter() - began, 1),
             "figures": _recorded,
         }
         store(where / f"{script.stem}.json", facts)
+
+
+def _count_busy_cores(seconds: float = 0.5) -> float:
+    """Return how many cores are at work now. The load average would still show the previous benchmark."""
+    if not (path := Path("/proc/stat")).exists():
+        return os.getloadavg()[0]
+
+    def read_busy_ticks() -> int:
+        user, nice, system = map(int, path.read_text().split(maxsplit=4)[1:4])
+        return user + nice + system
+
+    before = read_busy_ticks()
+    time.sleep(seconds)
+    return (read_busy_ticks() - before) / os.sysconf("SC_CLK_TCK") / seconds
 
 
 def _require_one_package() -> None:

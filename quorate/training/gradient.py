@@ -193,7 +193,7 @@ class Gradient:
         self._frozen = FrozenSamples(frozen_parameters(objective, {name for name, _, _ in layout.places}))
         self.checkpoints: ActivationCheckpoints | None = None
         """The modules whose activations are computed again in the backward pass, if there are any."""
-        if chosen := self.settings.checkpoint_activations:
+        if (chosen := self.settings.checkpoint_activations) is not False and chosen:
             from quorate.training import activation_checkpointing
 
             changing = [name.removeprefix("model.") for name in self._buffers]

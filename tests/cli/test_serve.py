@@ -23,7 +23,7 @@ from tests.commands import refusal, started
         (["--allow-origin", "example.org"], "--allow-origin takes SCHEME://HOST[:PORT]"),
         (["--as", "cloud", "--identity", "net", "--allow-origin", "*"], "--allow-origin is for the HTTP endpoint"),
         (["--api-key-file", "none"], "the file of --api-key-file can't be read"),
-        (["--device", "gpu"], "--device takes cpu, cuda, cuda:N or auto; got `gpu`"),
+        (["--device", "gpu"], "--device takes cpu, cuda, cuda:N, mps or auto; got `gpu`"),
         (["--device", "cuda:99"], "`--device cuda:99` is given, but PyTorch finds"),
         ([], "is not a run folder"),
     ],

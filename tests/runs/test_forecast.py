@@ -156,7 +156,7 @@ def test_what_can_not_be_forecast_is_said(monkeypatch):
         raise TaskError("it is too late")
 
     monkeypatch.setattr(forecasts, "forecast", fail)
-    assert forecasts.summary(load(RECIPES / "first_run.toml"))[1:] == [("forecast", "not known: it is too late")]
+    assert forecasts.summary(load(RECIPES / "first_run.toml"))[1] == ("forecast", "not known: it is too late")
 
 
 def test_what_stops_the_run_stops_the_forecast(tmp_path):

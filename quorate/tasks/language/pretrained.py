@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 from pydantic import BaseModel, ConfigDict, Field
@@ -101,7 +101,7 @@ class PretrainedModel(LanguageModel):
                 model, checkpoint = load(transformers, name, held, as_stored=lora is not None), None
         if quantize != "none":
             quantize_layers(model, name)
-        model = model.float() if lora is None else keep_as_stored(model)
+        model = model.float() if lora is None else cast(Any, keep_as_stored(model))
         if checkpoint is not None and lora is None:  # with `lora`, a run of version 0.3 may still generate
             _refuse_adapters(name, checkpoint)
         config = model.config.get_text_config()

@@ -144,7 +144,7 @@ class BlockParser:
         refuse = self._make_refusal(cells, place, lines)
         values = self._to_floats(cells, _LABELS, refuse).to_numpy()
         refuse((values != 0) & (np.abs(values) != 1), "neither 0 nor 1", "correct or delete the line")
-        return (values == 1).astype(np.float32)
+        return np.asarray(values == 1, np.float32)
 
     def _read_numbers(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return numbers, with NaN for missing ones."""

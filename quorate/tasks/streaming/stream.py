@@ -103,4 +103,4 @@ def read_samples(parser: BlockParser, offset: int, line: int) -> Iterator[Sample
     """Yield the samples of a file, a block at a time, from the line that begins at an offset."""
     for block in read_blocks(parser.layout.path, offset):
         yield parser.parse(block, line)
-        line += np.count_nonzero(np.frombuffer(block, np.uint8) == ord("\n"))
+        line += int(np.count_nonzero(np.frombuffer(block, np.uint8) == ord("\n")))
