@@ -25,6 +25,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         "slow_links",
         "overlap",
         "frameworks",
+        "transformer",
         "hot_path",
         "selection",
         "wire",
@@ -37,6 +38,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
     "The simulator": ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
     "Real processes": ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects"),
     "Large models": (
+        *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams"),
         "pipeline_speed",
         "pipelines",
         "sharded_memory",
@@ -52,6 +54,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         "federated_scale",
         "fedavg_table",
         "federation",
+        "large_rounds",
         "flower",
         "volunteers",
         "tables",

@@ -5,7 +5,7 @@ of rank 8: 12 steps of AdamW on the same batches of 4 sequences of 64 tokens, in
 the text, evaluate on 16 sequences, and save the model; they must reach the same test loss. The recipe has all defaults,
 so it also runs its self-check and its diagnosis, and writes a checkpoint and a report. Each contender is a new process.
 
-Takes about 6 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
+Takes about 10 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
 so cheap a training.
 
 Reading: each figure is the recipe's over the plain loop's. Memory is the peak of the resident set. A step of a long run

@@ -20,7 +20,7 @@ from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Bytes, Tokens
 from quorate.tasks.tiny_gpt import Attention, Embedding, FeedForward
 
-_AT_ONCE = 1 << 28  # bytes of logits in an evaluation
+_AT_ONCE = 1 << 26  # bytes of logits in an evaluation; their log-softmax takes as much again
 
 
 def document_spans(x: Tensor) -> list[tuple[int, int, int]]:
