@@ -198,7 +198,7 @@ def main() -> None:
     if options.profile:
         labs.run(__file__, ["profile", options.model, 40, options.profile], size=2)
         return
-    pairs, count = (3, 5) if options.quick else (9, 12)
+    pairs, count = (5, 3) if options.quick else (36, 3)  # short blocks follow a machine whose speed varies
     names = ["alone", "dense", "ddp", "naive top-k", *options.codecs]
     lines = labs.run(__file__, ["time", options.model, pairs, count, *names], size=2)
     report({line.pop("name"): line for line in lines}, options.model)
