@@ -15,7 +15,10 @@ is that of its whole life, from building the model to writing the report. A clie
 it is also measured with FedAvg and one step of SGD. `--only` also offers a codec, secure aggregation and a robust
 aggregator.
 
-Eight clients need 12 GB. `--quick` has a model of 50 MB.
+Eight clients need 12 GB. The full run takes 8 minutes; `--quick` has a model of 50 MB.
+
+Reading: server and clients share two cores and one disk. Checksums and durable files, which resumption needs, account
+for much of a round's time, as the third row shows. Memory is the peak above that of a process with a tiny model.
 """
 
 from __future__ import annotations
