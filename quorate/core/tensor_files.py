@@ -58,9 +58,9 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
         OSError: If it can't be read.
     """
     with safe_open(path, framework="pt", backend="pread") as file:
-        return {name: _align(file.get_tensor(name)) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
+        return {name: align(file.get_tensor(name)) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
 
 
-def _align(tensor: Tensor) -> Tensor:
+def align(tensor: Tensor) -> Tensor:
     """Return a tensor that is aligned like a new one: the last bits of a matrix product may depend on that."""
     return tensor.clone() if tensor.data_ptr() % _ALIGNMENT else tensor

@@ -41,7 +41,7 @@ from quorate.federated.private_updates import hides_losses, privacy_of, private_
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.sample_gradient import SampleGradient
-from quorate.federated.update_pieces import is_large
+from quorate.federated.update_pieces import is_large_update
 from quorate.privacy.secure_aggregation import KINDS, Participants
 from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
@@ -195,7 +195,7 @@ class Client:
     def _release(self, trained: Trained, work: LocalWork) -> Trained:
         """Take large trained parameters out of the module, which would keep them in memory until the next round."""
         initial, gradient = self.training.initial(), self.training.gradient
-        if not is_large(initial):
+        if not is_large_update(initial):
             return trained
         if type(gradient) is Gradient:  # on a GPU, the module has a copy
             gradient.adopt(initial)

@@ -14,6 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged, described, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
 from quorate.core.prng import StepContext
+from quorate.core.tensor_files import align
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs import Codec, Plain
 from quorate.exchange.codecs._cast import Cast
@@ -37,7 +38,7 @@ from quorate.federated.protected_updates import (
     Revealed,
 )
 from quorate.federated.protection import choose_protection
-from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large, measure_square, read_pieces, sum_pieces
+from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, measure_square, read_pieces, sum_pieces
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
@@ -45,7 +46,6 @@ from quorate.training.training import Training
 CACHE_BYTES = 1 << 29
 """Memory for decoded updates, where the aggregator needs only their sum; updates beyond it are decoded once more."""
 _CACHE_BYTES_OF_FILES = 1 << 24  # the same on a real server, whose memory must not grow with the number of clients
-_ALIGNMENT = 64  # bytes, of the tensors that PyTorch allocates
 _NUMBERS = ("samples", "loss", "steps")  # of every reply
 _UPDATE = "update"  # what algorithms call the difference of the parameters
 _STATISTICS = ("samples", "losses", "seconds", "rates", "times", "since")  # the fields of `ClientStatistics`
@@ -132,8 +132,9 @@ class ServerModel:
     def load(self, state: Tree) -> None:
         """Continue from a state that `state` returned; its tensors are given away."""
         given = leaf(state, "parameters")
-        is_aligned = given.data_ptr() % _ALIGNMENT == 0  # the last bits of a matrix product may depend on it
-        self.parameters = given if given is self._initial or (is_large(given) and is_aligned) else given.clone()
+        if given is not self._initial:
+            given = align(given) if is_large_update(given) else given.clone()
+        self.parameters = given
         self._algorithm_state, self._optimizer_state = branch(state, "algorithm"), branch(state, "outer")
         downlink, known = branch(state, "downlink"), branch(state, "known")
         self._downlink_state = {name: branch(downlink, name) for name in downlink}
@@ -159,7 +160,7 @@ class ServerModel:
             at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
             state = self._downlink_state[name] if name in self._downlink_state else self._downlink.init(tensor)
             is_unchanged = tensor is self.parameters and isinstance(self._downlink.codec, Identity)
-            sent = self._lend() if ends_first and is_unchanged and is_large(tensor) else tensor.clone()
+            sent = self._lend() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
             messages[name], self._downlink_state[name] = self._downlink.encode(sent, state, at)
         return messages
 
@@ -198,7 +199,9 @@ class ServerModel:
                 update = self._uplink.decode(message, like, self._context(name, reply))
             except (QuorateError, LookupError) as error:
                 return f"its `{name}` can't be decoded: {error}"
-            if self._private is not None or not is_large(like):  # clipping depends on the last bits of the length
+            if self._private is not None or not is_large_update(
+                like
+            ):  # clipping depends on the last bits of the length
                 square = measure_square([update])
             elif self._reads_pieces([reply], like):
                 square = measure_square(read_pieces(cast(ReplyInFile, reply), name, like))
@@ -226,7 +229,7 @@ class ServerModel:
 
     def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
         """Return whether updates like this one are read from the replies' files in pieces."""
-        is_plain = is_large(like) and isinstance(self._uplink.codec, Identity)
+        is_plain = is_large_update(like) and isinstance(self._uplink.codec, Identity)
         return is_plain and all(isinstance(reply, ReplyInFile) for reply in replies)
 
     def _cached(self, reply: Reply, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -359,7 +362,7 @@ class ServerModel:
         self.parameters, self._optimizer_state = outer_step(
             self._optimizer, self.parameters, pseudo_gradient, self._optimizer_state, buffers
         )
-        pieces = pseudo_gradient.split(PIECE) if is_large(pseudo_gradient) else [pseudo_gradient]
+        pieces = pseudo_gradient.split(PIECE) if is_large_update(pseudo_gradient) else [pseudo_gradient]
         return {"step_norm": math.hypot(*(float(piece.norm()) for piece in pieces)), **noted}
 
     def _steps_in_pieces(self, replies: Sequence[Reply]) -> bool:

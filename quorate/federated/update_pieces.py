@@ -29,7 +29,7 @@ class ReplyInFile(Protocol):
         """Fill a tensor (n,) with the entries of a message's first tensor from `start` on, and return it."""
 
 
-def is_large(like: Tensor) -> bool:
+def is_large_update(like: Tensor) -> bool:
     """Return whether updates like this one (d,) are worth reading in pieces."""
     return scale_size(like.numel() * like.element_size()) > LARGE_BYTES
 

@@ -229,7 +229,7 @@ def _scale(codec: Codec, d: int) -> float:
     return 1 / (1 + bound) if diverges and bound < inf else 1.0
 
 
-def quantizer_of(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
+def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their factor; None if there is none."""
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 

@@ -28,7 +28,7 @@ from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, parts_of, quantizer_of, sparsifier_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, find_quantizer, parts_of, sparsifier_of
 from quorate.exchange.encoding import index_coding
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -102,7 +102,7 @@ class SparseMessage:
             if (
                 self.update.is_cpu
                 and self.update.is_contiguous()
-                and (found := quantizer_of(self.codec, len(self.update)))
+                and (found := find_quantizer(self.codec, len(self.update)))
             ):
                 quantizer, scale = found
                 total = torch.empty_like(self.update) if self._holds_message else self.update
