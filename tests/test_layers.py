@@ -214,7 +214,7 @@ def test_nothing_is_unpickled_or_evaluated():
 
 APPLICATIONS = ("serving", "studies", "sites", "volunteers")
 ORDER = (
-    *("core", "tasks", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
+    *("core", "tasks", "statistics", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
     *("network", "engines", "runs", *APPLICATIONS, "api", "integrations", "cli"),
 )
 """The top of the package: each entry may import only those before it."""

@@ -300,6 +300,26 @@ class ComparisonSettings(_Settings):
     patience: float = Field(default=120.0, gt=0)
 
 
+class StudySettings(_Settings):
+    """The validation of a study's model, and the description of its rows.
+
+    Args:
+        folds: The number of folds of a cross-validation; 0 for none.
+        leave_one_site_out: Whether each site also tests a model that was fitted without it.
+        describe: Whether the cohort is described by outcome and site; None: with the program `regression`.
+        min_cell: The smallest count, other than 0, that is shown or can be derived.
+        times: The grid of Kaplan-Meier curves, in the unit of the task's `time`; empty: chosen from the data.
+        curves_by: A column of categories, each of which gets a Kaplan-Meier curve.
+    """
+
+    folds: int = Field(default=0, ge=0, le=20)
+    leave_one_site_out: bool = False
+    describe: bool | None = None
+    min_cell: int = Field(default=5, ge=1)
+    times: tuple[float, ...] = ()
+    curves_by: str = ""
+
+
 class FederationSettings(_Settings):
     """Timeouts and limits of a federation over a network; the defaults suit clients behind ordinary internet links.
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from quorate.tasks.data.new_rows import NewRows
     from quorate.tasks.models.identity import BaseIdentity
+    from quorate.tasks.records import TaskRecords
 
 AnyData: TypeAlias = "Data | Dataset[Any] | Sized | Iterable[Any]"
 """Data in any form that a task converts: (x, y), a data set, a DataLoader, or a mapping of columns."""
@@ -80,6 +81,7 @@ class Task:
         pretrained: whether the initial parameters come from a training, so that the trained model is compared with it.
         base_model: the identity of the pretrained model that the recipe names; it is set when the task is loaded.
         validation: validation data, in any form of `train`, on which early stopping and `--tune` select models.
+        records: The rows of a table in their own units, for the statistics of a study.
     """
 
     model: Callable[[], nn.Module]
@@ -105,6 +107,7 @@ class Task:
     pretrained: bool = False
     base_model: BaseIdentity | None = None
     validation: Data | None = None
+    records: TaskRecords | None = None
 
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""
@@ -143,6 +146,7 @@ class Task:
             pretrained: bool = ...,
             base_model: BaseIdentity | None = ...,
             validation: AnyData | None = ...,
+            records: TaskRecords | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

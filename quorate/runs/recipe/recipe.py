@@ -35,6 +35,7 @@ from quorate.core.settings import (
     RecordSettings,
     SelfCheckSettings,
     SimulatorSettings,
+    StudySettings,
     TrainingSettings,
     UnfreezeSettings,
     checked,
@@ -87,6 +88,7 @@ SETTINGS: dict[str, type[BaseModel]] = {
     "privacy": PrivacySettings,
     "diagnosis": DiagnosisSettings,
     "self_check": SelfCheckSettings,
+    "study": StudySettings,
 }
 _OPTIONAL = (
     "training",
@@ -97,6 +99,7 @@ _OPTIONAL = (
     "privacy",
     "diagnosis",
     "self_check",
+    "study",
 )
 """Tables that a stored recipe holds only if they change something: hashes of version 0.1 don't know them."""
 _FIELDS = {"adversary": "hostile", "training": "gradients"}  # of `Recipe`, which has methods of these names
@@ -145,6 +148,7 @@ class Recipe:
     old_reading: bool = field(default=False, compare=False)
     encryption_library: str | None = field(default=None, compare=False)
     has_default_cohort: bool = field(default=False, compare=False)
+    study: StudySettings = field(default_factory=StudySettings)
 
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""

@@ -1,0 +1,149 @@
+"""The statistics of a study of several sites, computed from sums: regression, evaluation and the cohort's description.
+
+Nothing here communicates. A `Statistic` is what a site computes from its own rows. A `Procedure` is the server's half:
+a generator that yields queries and receives their answers. `quorate.federated.statistics` carries them between the two,
+by secure aggregation if the recipe has it; `run_locally` does so within one process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+
+import numpy as np
+
+from quorate.core.prng import Rand
+from quorate.tasks.records import Floats, Records
+
+T = TypeVar("T")
+
+Arrays: TypeAlias = Mapping[str, Floats]
+Shapes: TypeAlias = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class Disclosure:
+    """What a site allows to leave it: the stricter of the recipe's settings and its own rules.
+
+    Args:
+        min_cell: The smallest count, other than 0, that may be read or derived for this site alone.
+        min_people: The smallest number of people that a number about this site alone may rest on.
+    """
+
+    min_cell: int = 5
+    min_people: int = 10
+
+
+@dataclass(frozen=True)
+class Site:
+    """A site's own data.
+
+    Args:
+        number: The site's number, from 0.
+        train: The rows from which models are fitted.
+        test: The rows that are held out.
+        rand: The run's random stream, the same at all sites.
+        disclosure: The limits on what leaves the site.
+        predict: Computes the outputs (n, ...) of the task's model from its parameters (d,), for rows of `test`.
+        without_target: The number of rows that were left out because they have no outcome.
+        not_selected: The number of rows that the recipe's conditions have left out.
+    """
+
+    number: int
+    train: Records
+    test: Records
+    rand: Rand
+    disclosure: Disclosure = field(default_factory=Disclosure)
+    predict: Callable[[Floats, Records], Floats] | None = None
+    without_target: int = 0
+    not_selected: int = 0
+
+
+class Contribution(NamedTuple):
+    """A site's answer to a query.
+
+    Args:
+        summed: Finite numbers that are added up over all sites. With secure aggregation, only the sum can be read.
+        own: Numbers about this site alone, which the server reads; NaN where one is suppressed or undefined.
+        people: The smallest number of people, other than 0, that a part of the answer rests on, such as a fold.
+    """
+
+    summed: Arrays
+    own: Arrays
+    people: int
+
+
+class Statistic(Protocol):
+    """A computation that the server may ask of sites. Server and sites build the same ones from the recipe."""
+
+    @property
+    def name(self) -> str:
+        """The name by which queries refer to it."""
+
+    @property
+    def description(self) -> str:
+        """What it reveals, as a noun phrase for a site's log and its data protection officer."""
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        """The shapes of a query's arguments."""
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        """The shapes of `Contribution.summed`."""
+
+    @property
+    def own_shapes(self) -> Shapes:
+        """The shapes of `Contribution.own`."""
+
+    @property
+    def max_queries(self) -> int:
+        """The number of different queries that a site answers in one run."""
+
+    @property
+    def separates_sites(self) -> bool:
+        """Whether the server can derive one site's part from the sum, as with leave-one-site-out validation."""
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Answer a query. The arguments have the right shapes, but any values."""
+
+
+class Query(NamedTuple):
+    """What the server asks all sites of a study."""
+
+    statistic: str
+    arguments: Arrays
+
+
+class Answers(NamedTuple):
+    """What the server learns from a query.
+
+    Args:
+        total: The sum of `Contribution.summed` over the sites. They are the same for all queries of a procedure.
+        by_site: `Contribution.own` by the number of each site in the sum.
+    """
+
+    total: Arrays
+    by_site: Mapping[int, Arrays]
+
+
+Procedure: TypeAlias = Generator[Query, Answers, T]
+
+
+def run_locally(procedure: Procedure[T], statistics: Sequence[Statistic], sites: Sequence[Site]) -> T:
+    """Run a procedure on sites whose data are all in this process, and return its result."""
+    by_name = {each.name: each for each in statistics}
+    try:
+        query = next(procedure)
+        while True:
+            statistic = by_name[query.statistic]
+            found = {site.number: statistic.compute(site, query.arguments) for site in sites}
+            total = {
+                name: sum((each.summed[name] for each in found.values()), np.zeros(shape))
+                for name, shape in statistic.summed_shapes.items()
+            }
+            query = procedure.send(Answers(total, {number: each.own for number, each in found.items()}))
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -1,0 +1,193 @@
+"""The results of a study, as `study.json` in the run's folder holds them. None stands for a withheld value."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from quorate.core.files import write_json
+
+FILE = "study.json"
+
+
+class _Result(BaseModel):
+    model_config = ConfigDict(frozen=True)
+
+
+class Estimate(_Result):
+    """A value with its 95 % confidence interval."""
+
+    value: float
+    lower: float | None = None
+    upper: float | None = None
+
+
+class Coefficient(_Result):
+    """A row of `coefficients.csv`, in the column's own unit.
+
+    Args:
+        term: The name of the term, such as `age` or `sex[male]`.
+        variable: The column; "" for the intercept.
+        category: The category that is compared with `reference`; "" for a number.
+        estimate: None if it can't be estimated; `note` then says why.
+    """
+
+    term: str
+    variable: str = ""
+    category: str = ""
+    reference: str = ""
+    estimate: float | None
+    std_error: float | None = None
+    lower: float | None = None
+    upper: float | None = None
+    p_value: float | None = None
+    note: str = ""
+
+
+class Regression(_Result):
+    """A fitted regression.
+
+    Args:
+        rows: The number of rows in the fit.
+        incomplete_rows: The number of rows that were left out because a value is missing.
+        method: Sentences for a paper's section on methods.
+        warnings: Separation, collinearity, missing values and other findings that a reader must know.
+    """
+
+    family: Literal["linear", "logistic", "poisson", "cox"]
+    coefficients: tuple[Coefficient, ...]
+    rows: int
+    events: int | None = None
+    incomplete_rows: int | None = None
+    log_likelihood: float
+    iterations: int
+    converged: bool
+    method: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+class CalibrationBin(_Result):
+    """Rows with similar predictions: their mean prediction, and their mean outcome."""
+
+    rows: int
+    predicted: float
+    observed: Estimate
+
+
+class Performance(_Result):
+    """The quality of predictions on a set of rows.
+
+    Args:
+        measures: By name: `auc`, `brier`, `calibration_slope`, `observed_over_expected`, `sensitivity`, `specificity`,
+            `accuracy`, `r2`, `rmse`, `concordance` and others.
+        roc: Points (1 - specificity, sensitivity) of the ROC curve.
+        note: Why measures are missing.
+    """
+
+    rows: int | None = None
+    events: int | None = None
+    measures: dict[str, Estimate] = {}
+    roc: tuple[tuple[float, float], ...] = ()
+    calibration: tuple[CalibrationBin, ...] = ()
+    note: str = ""
+
+
+class Gain(_Result):
+    """The difference between the federated model and a site's own one, on the same rows of that site."""
+
+    measure: str
+    difference: Estimate | None = None
+    verdict: Literal["better", "worse", "can't tell"]
+    note: str = ""
+
+
+class Validation(_Result):
+    """One way to evaluate the model: on the rows of its fit, on held-out rows, in folds, or at the site left out."""
+
+    design: Literal["apparent", "held_out", "cross_validation", "leave_one_site_out"]
+    folds: int | None = None
+    threshold: float | None = None
+    pooled: Performance
+    by_site: dict[int, Performance] = {}
+    gains: dict[int, Gain] = {}
+    method: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+class Cell(_Result):
+    """A cell of the cohort's table: a count with its share, or a mean with its standard deviation."""
+
+    count: int | None = None
+    share: float | None = None
+    mean: float | None = None
+    std: float | None = None
+
+
+class CohortRow(_Result):
+    """A row of the cohort's table, with a cell for each column."""
+
+    variable: str
+    kind: Literal["rows", "mean", "category", "missing"]
+    category: str = ""
+    cells: tuple[Cell, ...]
+
+
+class CohortColumn(_Result):
+    """A column of the cohort's table: all rows, those with one outcome, or those of one site."""
+
+    outcome: str | None = None
+    site: int | None = None
+
+
+class Cohort(_Result):
+    """The description of a study's rows ("Table 1")."""
+
+    columns: tuple[CohortColumn, ...]
+    rows: tuple[CohortRow, ...]
+    min_cell: int
+    notes: tuple[str, ...] = ()
+
+
+class SurvivalCurve(_Result):
+    """A Kaplan-Meier curve at the times of the agreed grid."""
+
+    label: str
+    times: tuple[float, ...]
+    survival: tuple[Estimate, ...]
+    at_risk: tuple[int | None, ...]
+    note: str = ""
+
+
+class Study(_Result):
+    """All results of a study.
+
+    Args:
+        sites: The name of each site that took part, by its number.
+        target: The outcome's column.
+        event: The class that counts as the event.
+        time: The column with times.
+    """
+
+    version: Literal[1] = 1
+    sites: dict[int, str]
+    target: str
+    event: str | None = None
+    time: str | None = None
+    cohort: Cohort | None = None
+    survival: tuple[SurvivalCurve, ...] = ()
+    regression: Regression | None = None
+    validations: tuple[Validation, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+def write_study(run: Path, study: Study) -> None:
+    """Store the results in a run's folder."""
+    write_json(run / FILE, study.model_dump(mode="json"))
+
+
+def read_study(run: Path) -> Study | None:
+    """Return the results in a run's folder; None if it has none."""
+    path = run / FILE
+    return Study.model_validate_json(path.read_bytes()) if path.exists() else None

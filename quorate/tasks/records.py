@@ -1,0 +1,96 @@
+"""The rows of a table in the columns' own units, from which the statistics of a study are computed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields, replace
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats: TypeAlias = NDArray[np.float64]
+Integers: TypeAlias = NDArray[np.int64]
+
+
+@dataclass(frozen=True)
+class Variable:
+    """A column, described in the same way at all sites.
+
+    Args:
+        name: The column's name.
+        categories: The names of its categories; empty for numbers and dates.
+        center: A typical value of a numeric column, for numerical conditioning.
+        scale: Its typical spread.
+        is_date: Whether the numbers are days since 1970.
+    """
+
+    name: str
+    categories: tuple[str, ...] = ()
+    center: float = 0.0
+    scale: float = 1.0
+    is_date: bool = False
+
+
+@dataclass(frozen=True)
+class Schema:
+    """The columns of a study. The server knows them without any rows.
+
+    Args:
+        predictors: The columns from which the target is predicted; empty if the task's inputs are no table.
+        target: The outcome. With `time`, it says whether the event was observed.
+        event: The index of the target's class that counts as the event; None unless it has two classes.
+        time: The column with the time until the event or censoring, or with the exposure of a count.
+        has_groups: Whether several rows may belong to one person.
+    """
+
+    predictors: tuple[Variable, ...]
+    target: Variable
+    event: int | None = None
+    time: Variable | None = None
+    has_groups: bool = False
+
+
+@dataclass(frozen=True)
+class Records:
+    """Rows of a table. A category is its index; one that `Variable.categories` lacks is their number.
+
+    Args:
+        values: The predictors (n, p); NaN where a value is missing.
+        target: The outcome (n,): the index of a class, or a number.
+        time: The values (n,) of `Schema.time`; NaN where they are missing, or if there is no such column.
+        person: The same number (n,) for the rows of one group; without groups, each row has its own.
+        position: The position (n,) of each row in the task's training data or test data.
+    """
+
+    values: Floats
+    target: Floats
+    time: Floats
+    person: Integers
+    position: Integers
+
+    def __len__(self) -> int:
+        return len(self.target)
+
+    def select(self, rows: Integers | NDArray[np.bool_]) -> Records:
+        """Return the rows with these indices, or those where a mask is true."""
+        return replace(self, **{each.name: getattr(self, each.name)[rows] for each in fields(self)})
+
+    def count_people(self) -> int:
+        """Return the number of different people."""
+        return len(np.unique(self.person))
+
+
+@dataclass(frozen=True)
+class TaskRecords:
+    """The schema of a task, and the records that are aligned with its training and test data.
+
+    Args:
+        without_target: The number of rows that were left out because they have no outcome, by the key of their owner.
+        not_selected: The number of rows that the recipe's conditions have left out, by the key of their owner.
+    """
+
+    schema: Schema
+    train: Records
+    test: Records
+    without_target: dict[int, int] = field(default_factory=dict)
+    not_selected: dict[int, int] = field(default_factory=dict)
