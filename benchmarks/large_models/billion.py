@@ -2,7 +2,7 @@
 
 A Llama with the sizes of Llama 3.2 1B (1.24 billion parameters, random, in bfloat16) is trained with LoRA in a real
 federation: a server and two clients, each a process of the command `quorate federation`, over TLS on this machine.
-There are two rounds of one step, on one sequence of 32 tokens.
+There are two rounds of one step, on two sequences of 32 tokens.
 
 Takes 2.5 GB of disk, and about three minutes; `--quick` takes a model of 5 million parameters.
 
@@ -36,13 +36,13 @@ TARGET = 5.0  # GB of a client
 
 def write_recipe(folder: Path, quantize: str) -> Path:
     """Write the texts and the recipe, and return its path."""
-    (folder / "train.txt").write_text(TEXT[:32] * 2)
+    (folder / "train.txt").write_text(TEXT[:32] * 4)
     (folder / "test.txt").write_text(TEXT[:32])
     task = {"name": "language_model", "file": "train.txt", "test_file": "test.txt", "length": 32}
     recipe = {
         "workers": 2,
         "task": task | {"model": str(folder / "model"), "lora": {"r": 8}, "quantize": quantize},
-        "program": {"name": "federated", "rounds": 2, "cohort": 2, "batch": 1},
+        "program": {"name": "federated", "rounds": 2, "cohort": 2, "batch": 2},
         "optimizer": {"name": "adam", "lr": 0.001},
         "diagnosis": {"trials": 0},
     }
