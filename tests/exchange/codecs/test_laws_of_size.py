@@ -42,7 +42,7 @@ def resident(field):
     return int(re.search(field + r":\\s+(\\d+) kB", Path("/proc/self/status").read_text())[1]) * 1024
 
 torch.set_num_threads(1)
-for codec in of_name(sys.argv[1]):
+for codec in [each for name in sys.argv[1:] for each in of_name(name)]:
     for way in (codec.encode, codec.take):
         state = codec.init(torch.zeros({D}))
         way(torch.randn(4096), codec.init(torch.zeros(4096)), at(0, 0))
@@ -60,15 +60,14 @@ for codec in of_name(sys.argv[1]):
 
 @pytest.mark.skipif(not os.access(PEAK, os.W_OK), reason="no peak of resident memory to be read here")
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PEER_CODECS)
-def test_takes_two_temporaries_of_full_size_at_most(name):
+def test_each_codec_takes_two_temporaries_of_full_size_at_most():
     """Besides its message; 16 MiB are for pieces, tables and what the allocator rounds up."""
     environment = {**os.environ, "MALLOC_MMAP_THRESHOLD_": "262144", "MALLOC_TRIM_THRESHOLD_": "0"}
     done = subprocess.run(
-        [sys.executable, "-c", MEASURE, name], env=environment, check=True, capture_output=True, text=True
+        [sys.executable, "-c", MEASURE, *PEER_CODECS], env=environment, check=True, capture_output=True, text=True
     )
     lines = done.stdout.splitlines()
-    assert lines
+    assert len(lines) >= 2 * len(PEER_CODECS)
     assert [line for line in lines if int(line.split()[0]) > TEMPORARIES * 4 * D + 16 * MIB] == []
 
 

@@ -89,15 +89,17 @@ def test_with_fewer_clients_than_the_threshold_there_is_no_sum(stage):
         round_with(Pairwise(), participants(7), values, {0: stage, 5: stage, 6: stage})
 
 
-_PAIR = product if os.environ.get("QUORATE_ALL_CASES") else lambda stages, lost: zip(stages, cycle(lost))
+ALL_CASES = os.environ.get("QUORATE_ALL_CASES") == "1"
+_PAIR = product if ALL_CASES else lambda stages, lost: zip(stages, cycle(lost))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("stage", "lost"), list(_PAIR(STAGES, [10, 30])))
-def test_the_sum_of_100_clients_is_exact_with_10_or_30_lost_at_any_stage(stage, lost):
-    values = {client: words(client) for client in range(100)}
-    gone = dict.fromkeys(random.Random(lost).sample(range(100), lost), stage)
-    survivors, found = round_with(Pairwise(), participants(100, minimum=50), values, gone)
+def test_the_sum_of_many_clients_is_exact_with_10_or_30_percent_lost_at_any_stage(stage, lost):
+    count = 100 if ALL_CASES else 40
+    values = {client: words(client) for client in range(count)}
+    gone = dict.fromkeys(random.Random(lost).sample(range(count), count * lost // 100), stage)
+    survivors, found = round_with(Pairwise(), participants(count, minimum=count // 2), values, gone)
     assert is_sum(found, values, survivors)
 
 
@@ -427,7 +429,7 @@ class Attack:
                 self.steps.append([self.protocol.recover(some, self.like, self.n), None, round, among])
 
 
-@pytest.mark.parametrize("schedules", [15, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("schedules", [15, pytest.param(400 if ALL_CASES else 100, marks=pytest.mark.slow)])
 def test_no_client_ever_reveals_both_secrets_of_anybody(schedules, monkeypatch):
     seen, sums = set(), 0
     for seed in range(schedules):

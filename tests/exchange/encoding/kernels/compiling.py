@@ -6,6 +6,7 @@ Started by `test_compiled.py` without the interpreter; prints a line of JSON per
 from __future__ import annotations
 
 import json
+import os
 import re
 from typing import Any
 
@@ -43,7 +44,7 @@ def compiled(kernel: Any, *given: Any, grid: object, warmup: bool, **options: An
         if isinstance(value, torch.Tensor) or (signature[parameter.name] == "i32" and value % 16 == 0):
             attributes[(number,)] = [["tt.divisibility", 16]]
     source = ASTSource(kernel, signature, constants, attributes)
-    for capability in (80, 90):
+    for capability in (80, 90) if os.environ.get("QUORATE_ALL_CASES") else (80,):
         made = triton.compile(source, target=GPUTarget("cuda", capability, 32), options=options)
         ptx = made.asm["ptx"]
         print(

@@ -23,7 +23,7 @@ SCATTERED = {"above._fetch", "take._take"}
 
 @pytest.fixture(scope="module")
 def launches(tmp_path_factory):
-    """The compiler's result for every launch, for compute capabilities 8.0 and 9.0."""
+    """The compiler's result for every launch, for compute capability 8.0, and with `QUORATE_ALL_CASES=1` also 9.0."""
     plain = {name: value for name, value in os.environ.items() if not name.startswith("TRITON_")}
     cache = tmp_path_factory.mktemp("triton")
     done = subprocess.run(
