@@ -304,7 +304,7 @@ class StudySettings(_Settings):
     """The validation of a study's model, and the description of its rows.
 
     Args:
-        folds: The number of folds of a cross-validation; 0 for none.
+        folds: The number of folds of a cross-validation, at least 2; 0 for none.
         leave_one_site_out: Whether each site also tests a model that was fitted without it.
         describe: Whether the cohort is described by outcome and site; None: with the program `regression`.
         min_cell: The smallest count, other than 0, that is shown or can be derived.
@@ -318,6 +318,12 @@ class StudySettings(_Settings):
     min_cell: int = Field(default=5, ge=1)
     times: tuple[float, ...] = ()
     curves_by: str = ""
+
+    @model_validator(mode="after")
+    def _require_several_folds(self) -> Self:
+        if self.folds == 1:
+            raise RecipeError("a cross-validation needs at least 2 folds, and [study] has `folds = 1`", "folds = 5")
+        return self
 
 
 class FederationSettings(_Settings):
