@@ -175,7 +175,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
     """Return the model of a run as its owner offers it."""
     from quorate.runs import final_model
     from quorate.serving.private import simulation, table_schema
-    from quorate.tasks.table import TableReader
+    from quorate.tasks.tabular.prediction import TableReader
 
     final = final_model.load(model, data)
     offer = simulation.offer(final)

@@ -128,7 +128,9 @@ def predict(
         err_console.print(f"{text}, on {found.samples} samples", markup=False)
     if as_json:
         keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
-        print(to_json({"measures": found.measures, **keys, "prediction": [sample.tolist() for sample in each]}))
+        decided = {} if rows is None else rows.decide(found.outputs[0])
+        predicted = [sample.tolist() for sample in each]
+        print(to_json({"measures": found.measures, **keys, "prediction": predicted, **decided}))
     elif out is None and table is not None:
         print_csv(prediction_files.to_csv(table))
     elif out is None:

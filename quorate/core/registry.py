@@ -92,6 +92,9 @@ _IN_PLACE_OF = {"epochs": "steps"}
 _OWN = "quorate_own_"
 """How the names of modules begin that are users' files."""
 
+_NO_PARTS = {("task", "records")}
+"""Modules among the parts of a kind that hold none."""
+
 UNNAMED = {"chain": "one [[codec]] table for each codec, in their order"}
 """Parts that recipes do not name, and what to write instead."""
 
@@ -116,7 +119,7 @@ def _names(kind: str) -> dict[str, str]:
     folder = importlib.import_module(package(kind))
     found = {}
     for module in pkgutil.iter_modules(folder.__path__):
-        if not module.ispkg and not module.name.startswith("_"):
+        if not module.ispkg and not module.name.startswith("_") and (kind, module.name) not in _NO_PARTS:
             text = ast.get_docstring(ast.parse(_source(kind, module.name) or "")) or ""
             found[module.name] = " ".join(text.strip().split("\n\n")[0].split())
     return found
@@ -126,7 +129,7 @@ def _names(kind: str) -> dict[str, str]:
 def _source(kind: str, name: str) -> str | None:
     """Return the source of a part's module; None if there is no such module."""
     path = f"{package(kind)}.{name}"
-    spec = importlib.util.find_spec(path)
+    spec = None if (kind, name) in _NO_PARTS else importlib.util.find_spec(path)
     if spec is None or spec.submodule_search_locations is not None or not isinstance(spec.loader, InspectLoader):
         return None
     return spec.loader.get_source(path)

@@ -32,7 +32,7 @@ from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.federated.baselines import train_locally
 from quorate.federated.client_measures import MEASURE, asks_for_measures
-from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split, split_validation
+from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split_samples, split_validation_samples
 from quorate.federated.example_checks import check_examples
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
@@ -343,10 +343,10 @@ class Client:
     def _split(self, client: int, shard: Tensor) -> tuple[Tensor, Tensor]:
         """Return the positions of a client's training and validation samples; its test samples are in neither."""
         task, rand = self.training.task, self.training.rand
-        shard = split(shard, self.held_out, client, rand)[0] if self.held_out else shard
+        shard = split_samples(task, shard, self.held_out, client, rand)[0] if self.held_out else shard
         if task.early_stopping.validation is None:
             return shard, _NO_SAMPLES
-        return split_validation(shard, task.early_stopping.validation, client, rand, task.train.origins)
+        return split_validation_samples(task, shard, task.early_stopping.validation, client, rand)
 
     def samples(self, client: int, shard: Tensor) -> int:
         """Return the number of samples that a client trains on."""

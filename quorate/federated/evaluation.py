@@ -18,10 +18,12 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.errors import DataError
 from quorate.core.metrics import higher_is_better
 from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
-from quorate.tasks import Data, own_loss
+from quorate.tasks import Data, Task, own_loss
+from quorate.tasks.data.validation import choose_table_rows
 from quorate.training.evaluation import output_of, outputs_on
 from quorate.training.gradient import TaskError
 from quorate.training.measurement import LOSS, measure_pieces
@@ -84,6 +86,45 @@ def split_validation(
     return shard[~is_held], shard[is_held]
 
 
+def split_samples(task: Task, shard: Tensor, share: float, client: int, rand: Rand) -> tuple[Tensor, Tensor]:
+    """Divide a client's samples of a task by `held_out`; see `split`.
+
+    The rows of a table are stratified, and those of one person stay together. A client that has test rows of its own
+    from the same table is tested on these, and holds out no further ones.
+    """
+    if not share or task.records is None or task.records.splitter is None:
+        return split(shard, share, client, rand)
+    if task.records.splitter.replaces_held_out and _has_own_test_rows(task, shard):
+        return shard, shard[:0]
+    return _split_rows(task, shard, share, "held_out") or split(shard, share, client, rand)
+
+
+def split_validation_samples(task: Task, shard: Tensor, share: float, client: int, rand: Rand) -> tuple[Tensor, Tensor]:
+    """Divide a client's training samples of a task into those that it trains on, and validation samples."""
+    found = _split_rows(task, shard, share, "validation")
+    return found or split_validation(shard, share, client, rand, task.train.origins)
+
+
+def _split_rows(task: Task, shard: Tensor, share: float, name: str) -> tuple[Tensor, Tensor] | None:
+    """Return the kept and the held-out rows of a table; None for other tasks, and for samples of an attack."""
+    if not len(shard) or int(shard.max()) >= len(task.train):
+        return None
+    try:
+        is_held = choose_table_rows(task, shard, share, name)
+    except DataError:  # the client has a single person
+        return shard, shard[:0]
+    return None if is_held is None else (shard[~is_held], shard[is_held])
+
+
+def _has_own_test_rows(task: Task, shard: Tensor) -> bool:
+    """Return whether a client has all training rows of its owners, and these have test rows."""
+    train, test = task.train.key, task.test.key
+    if train is None or test is None or not len(shard) or int(shard.max()) >= len(train):
+        return False
+    owners = train[shard].unique()
+    return int(torch.isin(train, owners).sum()) == len(shard) and bool(torch.isin(test, owners).any())
+
+
 class ClientEvaluator:
     """Evaluates models on clients' own test data, by the task's `accuracy` if it has one, else by its loss.
 
@@ -113,8 +154,10 @@ class ClientEvaluator:
         Args:
             shard: (n,), positions of its samples in the training data, including those that are held out.
         """
-        _, held = split(shard, self._held_out, client, self._training.rand)
-        if self._held_out:
+        task = self._training.task
+        _, held = split_samples(task, shard, self._held_out, client, self._training.rand)
+        is_replaced = task.records is not None and task.records.splitter is not None and not len(held)
+        if self._held_out and not (is_replaced and _has_own_test_rows(task, shard)):
             return ClientTestData("held out", held)
         positions = self._keys.tested(shard)
         if positions is not None:

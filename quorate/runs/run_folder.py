@@ -91,6 +91,8 @@ def create(
         threads: the number of PyTorch's threads in each process.
         rank: of the worker or client, if the folder is its own, and not rank 0's.
         seed: of all random numbers.
+        splits: "stratified" if the task `table` splits rows by seed and stratum, and a linear model's inputs are not
+            limited; runs without this key keep the earlier behaviour.
         program, task: their names in the recipe.
         workload: what is trained: "replicated", "divided", "columns", "table" or "federated".
         objective: how much workers count: "samples" by their numbers of samples, "workers" alike; since version 0.3.
@@ -155,6 +157,7 @@ def create(
                 "engine": engine,
                 "workers": size,
                 "seed": recipe.seed,
+                **({} if recipe.old_splits or recipe.old_reading else {"splits": "stratified"}),
                 "program": recipe.tables["program"]["name"],
                 "task": recipe.tables["task"]["name"],
                 "workload": recipe.plan(size).workload,
@@ -206,6 +209,7 @@ def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = Non
     facts = facts or read(folder)
     is_old = str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3."))
     recipe = replace(recipe, old_reading=True) if is_old else recipe
+    recipe = recipe if "splits" in facts else replace(recipe, old_splits=True)
     if "encryption_library" in facts:
         recipe = replace(recipe, encryption_library=facts["encryption_library"])
     if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):

@@ -83,6 +83,7 @@ def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Ten
     if rows.logits and outputs:
         sure = torch.cat([each.softmax(dim=1).amax(dim=1) for each in outputs])
         found["probability"] = [round(each, 4) for each in sure.tolist()]
+        found |= rows.decide(torch.cat(list(outputs)))
     key = f"{rows.key} (key)" if rows.key in found else rows.key
     return {key: rows.keys, **found} if rows.keys else found
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
-from typing import TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from quorate.tasks.data.stratified import Splitter
 
 Floats: TypeAlias = NDArray[np.float64]
 Integers: TypeAlias = NDArray[np.int64]
@@ -41,6 +46,7 @@ class Schema:
         event: The index of the target's class that counts as the event; None unless it has two classes.
         time: The column with the time until the event or censoring, or with the exposure of a count.
         has_groups: Whether several rows may belong to one person.
+        threshold: The probability of the event from which on the decision is for it.
     """
 
     predictors: tuple[Variable, ...]
@@ -48,6 +54,7 @@ class Schema:
     event: int | None = None
     time: Variable | None = None
     has_groups: bool = False
+    threshold: float = 0.5
 
 
 @dataclass(frozen=True)
@@ -79,6 +86,40 @@ class Records:
         """Return the number of different people."""
         return len(np.unique(self.person))
 
+    def select_samples(self, rows: Integers | NDArray[np.bool_]) -> Records:
+        """Return the records of a subset of the samples, with their positions in that subset."""
+        found = self.select(rows)
+        object.__setattr__(found, "position", np.arange(len(found)))
+        return found
+
+
+class DeferredRecords(Records):
+    """Records of a large table, whose predictors take no memory until they are first used."""
+
+    @classmethod
+    def create(
+        cls, read: Callable[[], Floats], target: Floats, time: Floats, person: Integers, position: Integers
+    ) -> Records:
+        """Return records whose `values` are the result of a function."""
+        found = object.__new__(cls)
+        vars(found).update(_read=read, target=target, time=time, person=person, position=position)
+        return found
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "values":
+            raise AttributeError(name)
+        return vars(self).setdefault(name, vars(self)["_read"]())
+
+    def select(self, rows: Integers | NDArray[np.bool_]) -> Records:
+        if "values" in vars(self):
+            return super().select(rows)
+        others = (each[rows] for each in (self.target, self.time, self.person, self.position))
+        return self.create(partial(_select_values, self, rows), *others)
+
+
+def _select_values(records: Records, rows: Integers | NDArray[np.bool_]) -> Floats:
+    return records.values[rows]
+
 
 @dataclass(frozen=True)
 class TaskRecords:
@@ -87,6 +128,8 @@ class TaskRecords:
     Args:
         without_target: The number of rows that were left out because they have no outcome, by the key of their owner.
         not_selected: The number of rows that the recipe's conditions have left out, by the key of their owner.
+        splitter: Makes further splits of the training rows; None if they are split like the samples of any task.
+        validation: The records of the task's validation data, if it has some.
     """
 
     schema: Schema
@@ -94,3 +137,5 @@ class TaskRecords:
     test: Records
     without_target: dict[int, int] = field(default_factory=dict)
     not_selected: dict[int, int] = field(default_factory=dict)
+    splitter: Splitter | None = None
+    validation: Records | None = None

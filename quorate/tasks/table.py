@@ -6,42 +6,33 @@ left out. `quorate data FILE` shows how, and writes `site.toml`, for what the ce
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
-import polars as pl
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 
-from quorate.core.errors import DataError, MissingFile, RecipeError
-from quorate.tasks import Data, Task
-from quorate.tasks.columns import ByName, measures
-from quorate.tasks.columns.encoding import (
-    HOLDS,
-    Feature,
-    build_classes,
-    holds_quantities,
-    input_of,
-    inputs,
-    list_assumptions,
-    list_surprises,
-    target_of,
-    targets,
-)
+from quorate.core.errors import MissingFile, RecipeError
+from quorate.core.registry import ADDED
+from quorate.tasks import Task
+from quorate.tasks.columns import ByName, measures, normal
+from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind
-from quorate.tasks.columns.tables import Rows, read_rows
-from quorate.tasks.data.absent import absent, require_wanted
-from quorate.tasks.data.held_out import divided
-from quorate.tasks.data.new_rows import NewRows, own_keys
-from quorate.tasks.models import own_model
-from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
+from quorate.tasks.data.absent import require_wanted
+from quorate.tasks.data.new_rows import Decision
+from quorate.tasks.data.split_options import get_split_options
+from quorate.tasks.readers.old_reading import is_old_reading
+from quorate.tasks.records import TaskRecords
+from quorate.tasks.tabular.conditions import parse_conditions
+from quorate.tasks.tabular.loading import TEST_SHARE, Loaded, build_absent, load_table
+from quorate.tasks.tabular.models import Scaled, build_model
+from quorate.tasks.tabular.outcome import balance_classes, find_event, list_class_weights, require_two_classes
+from quorate.tasks.tabular.prediction import TableReader
+from quorate.tasks.tabular.samples import build_schema
+from quorate.tasks.tabular.selection import Roles, Source, select_rows
 
 WEIGHT_DECAY = 5.0
 """In a sum over all rows: few rows make a simple model, and many a flexible one."""
@@ -55,7 +46,7 @@ def table(
     recipe_folder: Path,
     data: Path | None = None,
     test_file: str | Sequence[str] = (),
-    test: float = 0.2,
+    test: float = TEST_SHARE,
     owner: str = "",
     model: str = "mlp",
     hidden: int = 64,
@@ -65,6 +56,15 @@ def table(
     site: str = "site.toml",
     categories: dict[str, list[str]] | None = None,
     features: Sequence[Mapping[str, Any]] = (),
+    predictors: Annotated[list[str] | None, ADDED] = None,
+    rows: Annotated[dict[str, Any] | None, ADDED] = None,
+    group: Annotated[str, ADDED] = "",
+    time: Annotated[str, ADDED] = "",
+    event: Annotated[str | int | bool | None, ADDED] = None,
+    threshold: Annotated[float | None, ADDED] = None,
+    class_weights: Annotated[Literal["balanced"] | dict[str, float] | None, ADDED] = None,
+    split_seed: Annotated[int | None, ADDED] = None,
+    preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
 ) -> Task:
     """Predict a column of a table from the others.
 
@@ -74,12 +74,14 @@ def table(
         target: the column to predict: categories, or numbers.
         recipe_folder: where a model of your own is looked for.
         test_file: with the rows for the test; (): they are taken from `file`.
-        test: the share of rows for the test, if they have no file.
+        test: the share of each owner's rows, or groups, that is held out for the test if there is no `test_file`; 0 for
+            none. The split is stratified by the target.
         owner: the column that names each row's owner, for `[partition] name = "natural"`; "": each file is one owner's.
         model: "mlp", with a hidden layer; "linear"; or your own function: "net.py:Net" is called with the numbers of
             inputs and outputs.
         hidden: units of the hidden layer.
-        l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of rows.
+        l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of selected
+            rows of `file` that have a target.
         sheet: of a workbook; "": the largest visible one.
         encoding: of a file of text, such as "cp1250"; "": it is found.
         site: the file, beside the table or in a folder above it, in which its owner describes columns.
@@ -87,6 +89,19 @@ def table(
             leave no site of a federation. None: the data have them.
         features: how columns become inputs and, the last one, the target; (): decided by the data, and stored with the
             run.
+        predictors: the columns from which the target is predicted; None: all that a model can use.
+        rows: the conditions that a row must meet, by column: a value, a list of values, or a table with `min`, `max`,
+            `above`, `below`, `in`, `not` or `missing`.
+        group: the column that identifies a person. No split separates the rows of one group.
+        time: the column with the time until the event or censoring, or with the exposure of a count. It is never a
+            predictor.
+        event: the one of two classes that counts as the event; None: one like "yes", or else the second one.
+        threshold: the probability of the event from which on `predict` and `serve` decide for it; None: 0.5.
+        class_weights: the weights of classes in the loss, by name; or "balanced", by which all classes count alike.
+        split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
+            recipe's.
+        preprocessing: "0.3" splits rows and limits the inputs of a linear model as that version did, for a federation
+            with its sites.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -95,56 +110,60 @@ def table(
         RecipeError: if a setting is out of range.
         DataError: if a file can't be read, a cell can mean two things, or there is no such column.
     """
-    chosen, notes = tuple(map(Feature.model_validate, features)), list[str]()
-    old_reading = _needs_old_reading(chosen)
-    reading = partial(use_old_reading, old_reading)
+    given = tuple(map(Feature.model_validate, features))
+    roles = _build_roles(target, owner, group, time, predictors, rows, categories)
+    _require_settings(roles, given, test, threshold, class_weights)
+    old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
+    is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
+    source, is_linear = Source(data, sheet, encoding, site, old_reading, is_old), model == "linear" and not is_old
     try:
         require_wanted()
-        with reading():
-            rows = read_rows(data, file, sheet, encoding, site)
+        with source.reading():
+            selected = select_rows(source, file, roles)
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
-        if not chosen:
+        if not given:
             raise
-        train, held_out = absent(_width(chosen), torch.int64 if chosen[-1].categories else torch.float32, error)
+        loaded = build_absent(given, is_linear, error)
     else:
-        with reading():
-            chosen = chosen or _features(rows, target, owner, categories or {})
-            if test_file:
-                (train,) = _encoded(rows, chosen, owner)
-                (held_out,) = _encoded(read_rows(data, test_file, sheet, encoding, site), chosen, "")
-            else:
-                train, held_out = _encoded(rows, chosen, owner, test)
-            notes = [*rows.notes, *list_assumptions(rows.columns, chosen), _summary(rows, chosen)]
-    l2 = WEIGHT_DECAY / len(train) if l2 is None else l2
-    answer, outputs = chosen[-1], len(chosen[-1].categories) or 1
+        with source.reading():
+            loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear)
+
+    answer = loaded.features[-1]
+    if threshold is not None:
+        require_two_classes(answer, "threshold")
+    index, notes = find_event(answer, event)
+    schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
+    is_released = is_old and event is None and threshold is None  # such a run predicts as it did
+    decision = None if index is None or is_released else Decision(index, schema.threshold)
+    l2 = WEIGHT_DECAY / loaded.rows if l2 is None else l2
+    width, outputs = sum(each.width for each in loaded.features[:-1]), len(answer.categories) or 1
+    stored = [each.model_dump(mode="json", exclude_defaults=True) for each in loaded.stored_features]
     task = Task(
-        model=lambda: _build(model, _width(chosen), outputs, hidden, recipe_folder),
+        model=lambda: build_model(model, width, outputs, hidden, recipe_folder),
         loss=functional.cross_entropy,
-        train=train,
-        test=held_out,
-        metrics=measures.of_classes(answer.categories) if answer.categories else measures.of_numbers(),
+        train=loaded.train,
+        test=loaded.test,
+        metrics=(
+            measures.of_classes(answer.categories, 1 if decision is None else decision.event)
+            if answer.categories
+            else measures.of_numbers()
+        ),
         l2=l2,
-        settled={"features": [each.model_dump(mode="json", exclude_defaults=True) for each in chosen], "l2": l2},
-        notes=notes,
-        read_rows=TableReader(data, chosen, sheet, encoding, site, file, old_reading),
+        settled={"features": stored, "l2": l2},
+        notes=[*([] if is_released else notes), *loaded.notes],
+        read_rows=TableReader(source, loaded.features, file, roles, decision),
+        records=TaskRecords(schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter),
     )
+    if class_weights is not None:
+        return _weigh_classes(task, loaded, class_weights)
     if answer.categories:
         return task
+    build = task.model
     return replace(
         task,
-        model=lambda: nn.Sequential(task.model(), _Scaled(answer.center, answer.scale)),
+        model=lambda: nn.Sequential(build(), Scaled(answer.center, answer.scale)),
         loss=lambda output, y: functional.mse_loss(output / answer.scale, y / answer.scale),
     )
-
-
-def _needs_old_reading(features: Sequence[Feature]) -> bool:
-    """Return whether the run or its features are of version 0.3 or before, which centered dates on a year like 85."""
-    return is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in features)
-
-
-def _width(features: Sequence[Feature]) -> int:
-    """Return the number of inputs; the last feature is the target."""
-    return sum(each.width for each in features[:-1])
 
 
 def shares(
@@ -158,125 +177,64 @@ def shares(
     site: str,
     **others: Any,
 ) -> tuple[ByName[Column], str]:
-    """Return the columns that the sites of a federation encode alike, and the target."""
-    columns = read_rows(data, file, sheet, encoding, site).columns
-    if owner:
-        del columns[columns.spelt(owner)]
-    return columns, target
+    """Return the columns that the sites of a federation encode alike, and the target.
 
-
-@dataclass(frozen=True)
-class TableReader:
-    """Reads the rows of a file for which a trained model predicts; the arguments are those of `table`.
-
-    Args:
-        old_reading: Whether tables are read as up to version 0.3.
+    They hold the rows that meet the recipe's conditions and have a target, including those that become test rows.
     """
+    named = (others.get(key) for key in ("predictors", "rows", "categories"))
+    roles = _build_roles(target, owner, others.get("group", ""), others.get("time", ""), *named)
+    source = Source(data, sheet, encoding, site, is_old_reading(), others.get("preprocessing") == "0.3")
+    with source.reading():
+        columns = select_rows(source, file, roles).columns
+    used, listed = [*roles.list_predictors(columns), columns[target]], ByName(roles.categories)
+    known = columns[target].with_categories(listed[target]) if listed.has(target) else columns[target]
+    if 0 < known.values.null_count() < len(known.values):
+        used = [each.take(known.values.is_not_null().arg_true()) for each in used]
+    return ByName({each.name: each for each in used}), target
 
-    data: Path | None
-    features: Sequence[Feature]
-    sheet: str
-    encoding: str
-    site: str
-    file: str | Sequence[str]
-    old_reading: bool
 
-    def __call__(self, path: Path) -> NewRows:
-        read = partial(
-            read_rows,
-            path.parent,
-            path.name,
-            self.sheet,
-            self.encoding,
-            self.site,
-            new_for=self.data or path.parent,
-            trained_on=self.file if self.data else (),
+def _build_roles(
+    target: str,
+    owner: str,
+    group: str,
+    time: str,
+    predictors: Sequence[str] | None = None,
+    rows: Mapping[str, Any] | None = None,
+    categories: Mapping[str, Sequence[str]] | None = None,
+) -> Roles:
+    if predictors is not None and not predictors:
+        raise RecipeError("`predictors` is empty", "list at least one column, or leave it out to use all")
+    return Roles(target, owner, group, time, tuple(predictors or ()), parse_conditions(rows or {}), categories or {})
+
+
+def _require_settings(
+    roles: Roles, features: Sequence[Feature], test: float, threshold: float | None, class_weights: object
+) -> None:
+    """Refuse settings that are out of range, or contradict the recipe's `features`."""
+    if not 0 <= test < 1:
+        raise RecipeError(f"`test` is a share of the samples between 0 and 1; got {test}", "test = 0.2")
+    if threshold is not None and not 0 < threshold < 1:
+        raise RecipeError(f"`threshold` is a probability between 0 and 1; got {threshold}", "threshold = 0.2")
+    names = [each.name for each in features[:-1]]
+    roles.require_predictors(names, "features")
+    listed = set(map(normal, roles.predictors or names))
+    if others := [name for name in names if normal(name) not in listed]:
+        raise RecipeError(f"`features` has `{others[0]}`, which `predictors` lacks", "leave out one of the settings")
+    if features and features[-1].categories and class_weights == "balanced":
+        raise RecipeError(
+            'with `features`, no rows are counted, which class_weights = "balanced" needs',
+            "write the weights by name, such as class_weights = {yes = 5}",
         )
-        with use_old_reading(self.old_reading):
-            return encode_new_rows(read, self.features)
 
 
-def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature]) -> NewRows:
-    """Return the inputs of new rows, with their keys, and their targets if all have one.
-
-    Args:
-        read: A function that reads the rows, given the argument `needed` of `read_rows`.
-    """
-    needed: dict[str, Kind | None] = {each.name: each.kind for each in features}
-    for each in features if is_old_reading() else features[-1:]:  # classes may be numbers, in any of their forms
-        needed[each.name] = None if each.kind == "category" else each.kind
-    try:
-        rows = read(needed=needed)
-    except DataError:  # maybe what is to be predicted is filled with something else
-        rows = read(needed={each.name: needed[each.name] for each in features[:-1]})
-    y, notes = None, [*rows.notes, *list_surprises(rows.columns, features[:-1])]
-    with suppress(DataError):  # most files with new rows have no targets
-        y, known = targets(rows.columns, features[-1])
-        y = y if len(known) == len(rows) else None
-        if 0 < len(known) < len(rows):
-            notes.append(f"no measures: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
-    classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
-    return NewRows(x, y, *own_keys(rows.columns, needed), classes, logits=classes is not None, notes=notes)
-
-
-class _Scaled(nn.Module):
-    """The last layer of a model of numbers, (n, 1) -> (n,): from a scale of 1 to the target's unit."""
-
-    def __init__(self, center: float, scale: float) -> None:
-        super().__init__()
-        self.center, self.scale = center, scale
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.center + self.scale * x.squeeze(-1)
-
-
-def _features(rows: Rows, target: str, owner: str, categories: Mapping[str, Sequence[str]]) -> tuple[Feature, ...]:
-    """Return how the columns of a table become inputs and, the last one, the target."""
-    known = {rows.columns.spelt(name) for name in (target, owner) if name}
-    given = {rows.columns.spelt(name): tuple(sorted(each)) for name, each in categories.items()}
-    others = [column for name, column in rows.columns.items() if name not in known]
-    others = [each.with_categories(given[each.name]) if each.name in given else each for each in others]
-    found = [each for each in map(input_of, others) if each is not None]
-    if not found:
-        raise DataError(f"no column besides `{target}` holds numbers or categories that differ", "name another file")
-    found = [each.model_copy(update={"categories": given[each.name]}) if each.name in given else each for each in found]
-    answer = rows.columns[target]
-    is_listed = answer.name in given and not holds_quantities(answer)
-    return *found, build_classes(answer.name, given[answer.name]) if is_listed else target_of(answer)
-
-
-def _encoded(rows: Rows, features: Sequence[Feature], owner: str, test: float | None = None) -> list[Data]:
-    """Return the samples of all rows that have a target; with a share for the test, those for training and the test."""
-    y, known = targets(rows.columns, features[-1])
-    owners = rows.columns[owner].values.cast(pl.String).rank("dense") if owner else rows.files
-    key = torch.from_numpy(owners.fill_null(0).cast(pl.Int64).to_numpy().copy())[known]
-    parts = [torch.arange(len(y))] if test is None else divided(len(y), test)
-    return [
-        Data(inputs(rows.columns, features[:-1], known[part]), y[part], key[part]).set_origins(
-            rows.origins, known[part]
-        )
-        for part in parts
-    ]
-
-
-def _build(model: str, inputs: int, outputs: int, hidden: int, folder: Path) -> nn.Module:
-    """Return a new model, (n, inputs) -> (n, outputs)."""
-    if ":" in model:
-        return own_model(model, folder, inputs, outputs)
-    if model == "linear":
-        return nn.Sequential(nn.Linear(inputs, outputs))
-    if model != "mlp":
-        raise RecipeError(f"unknown model `{model}`", 'model = "mlp", "linear", or "net.py:Net"')
-    return nn.Sequential(nn.Linear(inputs, hidden), nn.ReLU(), nn.Linear(hidden, outputs))
-
-
-def _summary(rows: Rows, features: Sequence[Feature]) -> str:
-    """Return what a table holds, in a line: its rows, columns by kind, and those that are left out."""
-    kinds = Counter(each.kind for each in features[:-1])
-    counts = ", ".join(f"{count} {kind if count == 1 else HOLDS[kind]}" for kind, count in kinds.items())
-    used = {each.name for each in features}
-    out = [f"`{name}`" for name in rows.columns if name not in used]
-    more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""
-    without = rows.columns[features[-1].name].with_categories(features[-1].categories).values.null_count()
-    more += f"; left out {without:,} rows without `{features[-1].name}`" if without else ""
-    return f"{len(rows):,} rows, `{features[-1].name}` from {counts}{more}"
+def _weigh_classes(task: Task, loaded: Loaded, weights: Literal["balanced"] | Mapping[str, float]) -> Task:
+    """Return a task whose loss weighs the classes."""
+    target = loaded.features[-1]
+    named = balance_classes(target, loaded.class_counts) if isinstance(weights, str) else weights
+    listed, note = list_class_weights(target, named)
+    return replace(
+        task,
+        loss=nn.CrossEntropyLoss(torch.tensor(listed)),
+        settled={**task.settled, "class_weights": dict(named)},
+        notes=[note, *task.notes],
+    )

@@ -44,7 +44,7 @@ def test_each_file_is_one_owners_unless_a_column_names_them(folder):
     task = table(file="site*.csv", target="sick", data=folder, recipe_folder=folder)
     assert len(task.train) + len(task.test) == 90 + 89
     assert set(task.train.key.tolist()) == {0, 1}
-    assert task.notes == ["179 rows, `sick` from 1 number, 1 category; left out: `key`"]
+    assert task.notes[-1] == "179 rows, `sick` from 1 number, 1 category; left out: `key`"
     task = table(
         file="site0.csv", test_file="site1.csv", target="sick", owner="ward", data=folder, recipe_folder=folder
     )
@@ -91,7 +91,7 @@ def test_rows_of_a_new_file_are_predicted_without_the_training_data(folder, monk
     assert call(monkeypatch, "predict", run, folder / "new" / "rows.csv") == 0
     out, _ = capsys.readouterr()
     rows = [line.split(",") for line in out.splitlines()]
-    assert rows[0] == ["key", "prediction", "probability"]
+    assert rows[0] == ["key", "prediction", "probability", "event_probability", "decision"]
     assert [row[:2] for row in rows[1:]] == [["'=1+1", "yes"], ["k2", "yes"], ["k3", "no"]]
     assert call(monkeypatch, "predict", run, folder / "new" / "rows.csv", "--out", folder / "p.xlsx") == 0
     written = read(folder / "p.xlsx").columns

@@ -120,6 +120,11 @@ def _compared(recipe: Recipe) -> dict[str, Any]:
         )
         if not is_old and list_pretrained_models(task):
             task["preprocessing"] = "auto"
+    if task["name"] == "table":
+        # Earlier versions limit the inputs of a linear model, and must be refused only for that.
+        is_old = task.pop("preprocessing", None) == "0.3" or recipe.old_reading or recipe.old_splits
+        if not is_old and task.get("model") == "linear":
+            task["preprocessing"] = "auto"
     return tables | {"task": task}
 
 

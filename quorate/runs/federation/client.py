@@ -293,6 +293,9 @@ async def run_with_task(
 
     for note in training.task.notes if recipe.tables["task"]["name"] == "images" else ():
         log(note)  # such as files that were left out, or values outside the common range
+    for note in training.task.notes if recipe.tables["task"]["name"] == "table" else ():
+        if isinstance(note, Problem):  # such as ids that repeat
+            log(note)
     for each in lines_of(facts_of(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)

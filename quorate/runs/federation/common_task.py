@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
 Log = Callable[[str], None]
 _COUNTS = "quorate.tasks.columns.counting:row_counts"
 _NOISY_COUNTS = "quorate.runs.federation.private_counts:noisy_row_counts"
-_SETTLED = ("features", "l2")
+_OLD_SPLITS = "the run began with an earlier version"  # in an answer's `why`, which clients of 0.3 ignore
+_SETTLED = ("features", "l2", "class_weights")
 """Settings of [task] that follow from the data of all sites."""
 _PAUSE = 0.3  # seconds between two questions
 _SILENT = 5.0  # seconds without an answer, after which a client says so
@@ -121,7 +123,7 @@ def settled_of(recipe: Recipe) -> dict[str, Any]:
 def answer_of(recipe: Recipe) -> Answer | None:
     """Return what clients learn that ask during the training; None if the task takes nothing from the sites' data."""
     task = settled_of(recipe)
-    return Answer(state="settled", task=task) if task else None
+    return Answer(state="settled", task=task, why=_OLD_SPLITS * recipe.old_splits) if task else None
 
 
 async def agree(
@@ -143,6 +145,7 @@ async def agree(
     from quorate.tasks.columns.counting import settled
     from quorate.tasks.columns.deviations import LEAST_SITES
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refined, sharpen
+    from quorate.tasks.tabular.agreement import complete_settings
 
     wanted, sites = int(recipe.tables["program"]["cohort"]), _Sites(recipe, identity, log)
     deviation(recipe, 0)  # or say now that sites can't agree
@@ -194,6 +197,7 @@ async def agree(
             break
         columns, counts = sharper, await total(sharper)
     found = settled(columns, counts, noise(columns))
+    found = complete_settings(found, recipe.tables["task"], columns, counts, noise(columns) > 0)
     if (l2 := recipe.tables["task"].get("l2")) is not None:
         found["l2"] = l2
     hidden_scales = find_hidden_scales(columns, counts, noise(columns))
@@ -358,13 +362,14 @@ async def agreed(
             continue
         last = time.monotonic()
         if answer.state == "settled":
-            if others := sorted(answer.task.keys() - set(_SETTLED)):  # such as other files, or code
+            allowed = {key for key in _SETTLED if key != "class_weights" or key in recipe.tables["task"]}
+            if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             *used, target = (each["name"] for each in answer.task["features"])
             log(f"predicts `{target}` from {len(used)} columns that all sites have")
-            return recipe.with_task(answer.task)
+            return replace(recipe.with_task(answer.task), old_splits=recipe.old_splits or answer.why == _OLD_SPLITS)
         if answer.state == "refused":
             raise DataError(f"this client's data don't fit those of the others: {answer.why}")
         if answer.state == "wait" and answer.task and answer.task["comparison"] != question.comparison:

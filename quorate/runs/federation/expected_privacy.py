@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from quorate.federated.client_selection.uniform import uniform
-from quorate.federated.evaluation import split
+from quorate.federated.evaluation import split_samples
 from quorate.federated.private_mean import SAMPLINGS, selection_name
 from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release, epsilon, largest_epsilon, possible_repetitions, total
@@ -72,7 +72,7 @@ def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
         {each.release: each.times for each in charges(recipe, ["any"])},
     )
     held_out, shards = program.get("held_out", 0.0), {len(shard): shard for shard in training.shards if len(shard)}
-    for samples in {len(split(shard, held_out, 0, training.rand)[0]) for shard in shards.values()}:
+    for samples in {len(split_samples(training.task, each, held_out, 0, training.rand)[0]) for each in shards.values()}:
         size, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
         release = Release(settings.example_noise_multiplier, "poisson", size, samples)
         found |= {f"{name}, {samples}": total(own, {release: steps * times} | counts) for name, own in spent.items()}

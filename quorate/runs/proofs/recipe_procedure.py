@@ -181,9 +181,14 @@ class RecipeProcedure:
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
     def choose_reading(self, job: Job) -> RecipeProcedure:
-        """Return this training with files read as versions up to 0.3 read them, if only that gives the job's data."""
+        """Return this training with the job's seed, or with tables as earlier versions read them, to get its data."""
         if data_root(self.data).hex() == job.data:
             return self
+        if self._task.records is not None:  # the test rows of a table follow the seed
+            for recipe in (replace(self._recipe, seed=job.rand.seed), replace(self._recipe, old_splits=True)):
+                other = RecipeProcedure(recipe, self._size, self._data)
+                if data_root(other.data).hex() == job.data:
+                    return other
         old = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
         old.rules = "those of versions up to 0.3 for reading tables and labels"
         return old if data_root(old.data).hex() == job.data else self

@@ -59,6 +59,7 @@ from quorate.runs.recipe.schema import (
     without_none,
 )
 from quorate.tasks import Task
+from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -119,6 +120,8 @@ class Recipe:
         base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
         old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then,
             whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
+        old_splits: whether it is that of a run that began before the rows of tables were split by seed and stratum; see
+            `quorate.tasks.data.split_options.SplitOptions`.
         encryption_library: the library of homomorphic encryption with which a stored run began.
         has_default_cohort: whether the program has a `cohort` that was not given, which is at most all workers.
     """
@@ -149,6 +152,7 @@ class Recipe:
     encryption_library: str | None = field(default=None, compare=False)
     has_default_cohort: bool = field(default=False, compare=False)
     study: StudySettings = field(default_factory=StudySettings)
+    old_splits: bool = field(default=False, compare=False)
 
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""
@@ -207,7 +211,12 @@ class Recipe:
         return self._load(data)
 
     def _load(self, data: Path | None) -> Any:
+        held_out, is_natural = (
+            self.tables["program"].get("held_out", 0.0),
+            self.tables["partition"]["name"] == "natural",
+        )
         with ExitStack() as stack:
+            stack.enter_context(use_split_options(SplitOptions(self.seed, held_out, is_natural, self.old_splits)))
             if self.old_reading:
                 from quorate.tasks.readers.old_reading import use_old_reading
 
@@ -241,12 +250,11 @@ class Recipe:
         stopping, tuning = self.early_stopping, self.tables["task"].get(builders.VALIDATION_SHARE)
         if tuning is None and stopping.validation is None:
             return task, stopping
-        from quorate.tasks.data.validation import hold_out
+        from quorate.tasks.data.validation import hold_out, use_validation_as_test
 
         by_owner = self.tables["partition"]["name"] != "natural"
         if tuning is not None:
-            held = hold_out(task, tuning, by_owner=by_owner)
-            task = held if held.validation is None else replace(held, test=held.validation, validation=task.validation)
+            task = use_validation_as_test(hold_out(task, tuning, by_owner=by_owner), task)
         if stopping.validation is None or (self.plan(self.workers).federated and task.validation is None):
             return task, stopping
         return hold_out(task, stopping.validation, by_owner=by_owner), stopping.model_copy(update={"validation": None})

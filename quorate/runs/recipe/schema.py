@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import inspect
 import sys
 from collections.abc import Collection, Mapping
@@ -101,7 +102,16 @@ def _with_defaults(kind: str, table: Mapping[str, Any], folder: Path) -> dict[st
         for key, each in registry.settings(part).items()
         if each.default is not inspect.Parameter.empty and key not in elsewhere
     }
-    return {"name": table["name"]} | defaults | dict(table)
+    return {"name": table["name"]} | defaults | {key: _dates_as_text(each) for key, each in table.items()}
+
+
+def _dates_as_text(value: Any) -> Any:
+    """Return a value in which the dates of TOML are texts, since recipes are hashed and sent as JSON."""
+    if type(value) is dict:
+        return {key: _dates_as_text(each) for key, each in value.items()}
+    if type(value) is list:
+        return [_dates_as_text(each) for each in value]
+    return str(value) if isinstance(value, datetime.date | datetime.time) else value
 
 
 def without_none(value: Any) -> Any:

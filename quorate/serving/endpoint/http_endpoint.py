@@ -134,10 +134,8 @@ class Handler(RequestHandler):
         if endpoint.service is None:
             raise Refused(HTTPStatus.NOT_FOUND, "this tier takes requests from other tiers only", "GET /metrics")
         if (rows := request_body.find_rows(body)) is not None:
-            answer, labels, notes = endpoint.service.predict_rows(rows)
-            return (
-                described(answer) | ({} if labels is None else {"label": labels}) | ({"notes": notes} if notes else {})
-            )
+            answer, more = endpoint.service.predict_rows(rows)
+            return described(answer) | more
         return described(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
 
     def refuse(self, refused: Refused) -> None:

@@ -42,11 +42,14 @@ class Prediction(NamedTuple):
     seconds: float
 
 
-def _require_encoded(x: Tensor) -> None:
+def _require_encoded(x: Tensor, read_rows: object) -> None:
     """Refuse inputs that the task `table` can't have made, such as the values of its columns."""
     from quorate.serving.endpoint.table_rows import EXAMPLE
     from quorate.tasks.columns.encoding import LIMIT
+    from quorate.tasks.tabular.prediction import TableReader
 
+    if isinstance(read_rows, TableReader):
+        x = x[:, read_rows.find_limited_inputs()]
     if x.numel() and (largest := float(x.abs().max())) > LIMIT * 1.001:
         raise DataError(
             f"`x` holds {largest:g}, but takes encoded columns, from -{LIMIT:g} to {LIMIT:g}",
@@ -91,7 +94,7 @@ class Service:
         try:
             x = final_model.checked_inputs(self._final, x)
             if self._is_table:
-                _require_encoded(x)
+                _require_encoded(x, self._final.task.read_rows)
             future = self._batcher.submit(x, len(x))
             answer = future.result(_SECONDS)
         except Busy:
@@ -108,8 +111,10 @@ class Service:
         self.latencies.answered(place, seconds)
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
 
-    def predict_rows(self, rows: Any) -> tuple[Prediction, list[str] | None, Sequence[str]]:
-        """Return the answer for rows with values by column name, the names of its classes if it has some, and notes.
+    def predict_rows(self, rows: Any) -> tuple[Prediction, dict[str, Any]]:
+        """Return the answer for rows with values by column name, and further entries of the reply.
+
+        These are `label` for classes, `event_probability` and `decision` for two of them, and `notes` if there are any.
 
         Raises:
             QuorateError: as `predict`; or if the task reads no tables, or the rows don't fit its columns.
@@ -124,8 +129,8 @@ class Service:
             self.latencies.failed()
             raise
         answer = self.predict(found.x)
-        labels = [found.classes[each] for each in answer.prediction.tolist()] if found.classes else None
-        return answer, labels, found.notes
+        labels = {"label": [found.classes[each] for each in answer.prediction.tolist()]} if found.classes else {}
+        return answer, {**labels, **found.decide(answer.output), **({"notes": found.notes} if found.notes else {})}
 
     def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])

@@ -23,7 +23,7 @@ from quorate.tasks.columns.site_files import read_site_file
 from quorate.tasks.columns.tables import SITE, Rows, find_trained_mapping, read_columns
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.readers.old_reading import use_old_reading
-from quorate.tasks.table import TableReader, encode_new_rows
+from quorate.tasks.tabular.prediction import TableReader, encode_new_rows
 
 SHARE_FLAG = "--share-columns"
 
@@ -66,14 +66,14 @@ def describe_table(task: Task) -> bytes:
     reader = task.read_rows
     if not isinstance(reader, TableReader) or not reader.features[-1].categories:
         raise RunError(f"{SHARE_FLAG} is for runs of the task `table` that predict classes", "leave it out")
-    used = {normal(each.name) for each in reader.features}
-    written = {} if reader.data is None else find_trained_mapping(reader.data, reader.file, reader.site).settings
+    used, source = {normal(each.name) for each in reader.features}, reader.source
+    written = {} if source.data is None else find_trained_mapping(source.data, reader.file, source.site).settings
     schema = TableSchema(
         features=tuple(reader.features),
         settings={name: each for name, each in written.items() if normal(name) in used},
-        sheet=reader.sheet,
-        encoding=reader.encoding,
-        old_reading=reader.old_reading,
+        sheet=source.sheet,
+        encoding=source.encoding,
+        old_reading=source.old_reading,
     )
     return schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
 

@@ -24,7 +24,7 @@ from quorate.tasks.data_gate import DataRules, list_pretrained_models
 
 _FILES = ("file", "folder", "test_file", "test_folder")
 """Settings of a task that name files or folders of the data folder."""
-_COLUMNS = ("target", "column", "path", "owner", "label", "key")
+_COLUMNS = ("target", "column", "path", "owner", "label", "key", "time", "predictors")
 """Settings of a task that name columns."""
 _SCRIPT = "script"  # the task that runs its `file`
 UNPROTECTED = "`secure_aggregation`: without it, the server could read this site's updates"
@@ -86,7 +86,8 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     for name in files_of(task):
         if not rules.allows_file(name):
             yield f"`files` does not allow `{name}`"
-    for name in columns_of(task):
+    group = str(task.get("group", ""))  # the site's column of people groups rows even if it is withheld
+    for name in [*columns_of(task), *([group] if group and not _is_in(group, [rules.person]) else [])]:
         if _is_in(name, rules.never):
             yield f"`never` does not allow the column `{name}`"
         elif task["name"] == "table" and rules.columns and not _is_in(name, rules.columns):  # others may read none
@@ -180,6 +181,8 @@ def columns_of(task: Mapping[str, Any]) -> list[str]:
     features = task.get("features")  # of some tasks, their number
     described = features if isinstance(features, list | tuple) else ()
     named = [str(each.get("name", "")) for each in described if isinstance(each, Mapping)]
+    conditions = task.get("rows")
+    named += list(conditions) if isinstance(conditions, Mapping) else []
     return list(dict.fromkeys([*_strings(task, _COLUMNS), *named]))
 
 

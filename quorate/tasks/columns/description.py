@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from quorate.tasks.columns.encoding import holds_quantities
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import ColumnSettings
 
@@ -55,6 +56,8 @@ def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) ->
         written = own.model_dump(mode="json", exclude_defaults=True, by_alias=True)
         # `kind = "category"` would tell the spellings apart that were read as one.
         kind = {} if each.kind == "category" and " as `" in each.note else {"kind": each.kind}
+        if each.kind == "number" and not each.exact and not holds_quantities(each):
+            kind = {}  # as a target, the column would no longer hold classes
         found[each.name] = {**kind, **({"unit": each.unit} if each.unit else {}), **written}
     return {"columns": found}
 

@@ -2,7 +2,7 @@
 
 A number becomes (x - median) / interquartile range, limited smoothly to (-3, 3) against outliers. Source: Holzmueller,
 Grinsztajn and Steinwart, "Better by default: strong pre-tuned MLPs and boosted trees on tabular data", NeurIPS 2024,
-section 3.
+section 3. For a linear model, numbers are not limited.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FEW = 20
 """Distinct whole numbers up to which a target holds classes."""
 _DOUBTFUL = 0.2  # share of a target's rows from which on a marker such as `NA` may be a class
 LIMIT = 3.0
-"""No input is larger than this, or smaller than its negative."""
+"""No limited input is larger than this, or smaller than its negative."""
 _FAR = 1e6  # where the limit is reached
 _BLOCK = 1 << 14  # rows whose inputs fit into a processor's cache
 HOLDS = {
@@ -56,6 +56,7 @@ class Feature(BaseModel):
         scale: of numbers; it becomes 1.
         categories: that have an entry, or a class.
         missing: whether an entry marks missing numbers.
+        limited: whether scaled numbers are limited smoothly to the range from -3 to 3.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -66,6 +67,7 @@ class Feature(BaseModel):
     scale: float = 1.0
     categories: tuple[str, ...] = ()
     missing: bool = False
+    limited: bool = True
 
     @property
     def width(self) -> int:
@@ -114,9 +116,12 @@ def target_of(column: Column) -> Feature:
 
 
 def holds_quantities(column: Column) -> bool:
-    """Return whether a target holds numbers other than a few whole ones, which are classes."""
-    present = column.values.drop_nulls()
-    return column.kind == "number" and not (present.n_unique() <= FEW and bool((present == present.floor()).all()))
+    """Return whether a target holds numbers, and not classes.
+
+    A few whole numbers are classes. If their owner has said that they are numbers, only one or two are.
+    """
+    present, few = column.values.drop_nulls(), 2 if column.exact else FEW
+    return column.kind == "number" and not (present.n_unique() <= few and bool((present == present.floor()).all()))
 
 
 def sort_classes(names: Iterable[str]) -> tuple[str, ...]:
@@ -249,9 +254,26 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
         out.copy_(values == torch.arange(len(out))[:, None])
         return
     numbers = out[0].copy_((values - feature.center) / feature.scale).nan_to_num_(0.0).clamp_(-_FAR, _FAR)
-    numbers /= (numbers / LIMIT).square_().add_(1).sqrt_()
+    if feature.limited:
+        numbers /= (numbers / LIMIT).square_().add_(1).sqrt_()
     if feature.missing:
         out[1] = values.isnan()
+
+
+def original_values(column: Column, feature: Feature) -> np.ndarray:
+    """Return a column (n,) in its own unit, float64: numbers, or the places of categories; NaN where it is missing."""
+    column = _fitting(ByName({feature.name: column}), feature)
+    if feature.kind != "category":
+        return column.values.to_numpy()
+    places = _places(column, feature).to_numpy()
+    return np.where(places < 0, np.nan, places)
+
+
+def format_value(value: str | float | bool) -> str:
+    """Return a recipe's value as the name of a category."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
 def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
@@ -283,7 +305,7 @@ def classified(labels: Column, feature: Feature | None = None) -> tuple[Feature,
     Args:
         feature: the classes, if they are known; see `targets`.
     """
-    feature = feature or target_of(labels)
+    feature = feature or target_of(replace(labels, exact=False) if labels.kind == "number" else labels)
     if feature.kind != "category":
         raise DataError(f"column `{labels.name}` holds numbers, not classes", "name another column")
     return feature, *targets(ByName({feature.name: labels}), feature)

@@ -20,6 +20,7 @@ from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singul
 from quorate.tasks.columns.settings import ColumnSettings, Kind, meanings
 from quorate.tasks.columns.spellings import is_category, merge_spellings
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
+from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
@@ -44,7 +45,8 @@ class Column:
         note: what was assumed, without a full stop.
         origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
         markers: (n,), the cells that look like a missing value, whether or not they were read as one; see `Cells`.
-        exact: whether its owner has said that it holds categories, so that `a` and `A` are two.
+        exact: whether its owner has said what it holds: categories, so that `a` and `A` are two; or numbers, so that a
+            target of a few whole ones is a count.
     """
 
     name: str
@@ -152,6 +154,9 @@ class _Reader:
         if self.settings.missing:
             given = pl.Series(self.settings.missing, dtype=pl.String)
             missing = cells.written().is_in(given.to_list())
+            is_old = is_old_reading() or get_split_options().is_old
+            if self.settings.kind not in ("category", "key", "text") and not is_old:
+                missing |= _without_zeros(cells.written()).is_in(_without_zeros(given).to_list())
             if cells.numbers is not None:  # whose last zeros are not known
                 missing |= cells.numbers.is_in(read_numbers(given, ".").values.drop_nulls().to_list())
             missing = missing.fill_null(False)
@@ -204,6 +209,11 @@ class _Reader:
             DataError: for a spelling that is not listed.
         """
         meant = {key: str(value) for key, value in self.settings.values.items()}
+        listed = pl.Series([*meant.values(), *meant], dtype=pl.String)
+        if len(others := text.filter(~text.is_in(listed.to_list())).unique()):  # such as `1.0` for `1`
+            plain = dict(zip(_without_zeros(listed), listed.replace(meant), strict=True))
+            pairs = zip(others, _without_zeros(others), strict=True)
+            meant |= {other: plain[number] for other, number in pairs if number in plain}
         unknown = ~text.is_in([*meant, *meant.values()])
         if unknown.any():
             row = int(unknown.fill_null(False).arg_true()[0])
@@ -261,7 +271,7 @@ class _Reader:
         """Return a column of numbers, or the key if they only count the rows."""
         if not asked and not unit and len(values) > FEW and _counts(values, self.name):
             return self._column("key", cells.written(), "all are different")
-        return self._column("number", values * self.settings.factor, note, unit)
+        return replace(self._column("number", values * self.settings.factor, note, unit), exact=asked)
 
     def _dates(self, cells: Cells, asked: bool) -> Column | None:
         """Return the column if it holds dates; None if it doesn't."""
@@ -327,6 +337,11 @@ class _Reader:
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
             self._hint(setting),
         )
+
+
+def _without_zeros(text: pl.Series) -> pl.Series:
+    """Return texts in which whole numbers such as `63.0` have no decimals; `1.000` may be a thousand, and stays."""
+    return text.str.replace(r"^(-?\d+)[.,](?:00?|0000+)$", "$1")
 
 
 def _counts(values: pl.Series, name: str) -> bool:

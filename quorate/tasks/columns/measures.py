@@ -15,12 +15,17 @@ _BINS = 10
 _MOST_CLASSES = 10  # that have a measure each
 
 
-def of_classes(names: Sequence[str]) -> dict[str, Measure]:
-    """Return accuracy, area under the ROC curve, F1 and calibration error, and the F1 of each class."""
+def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
+    """Return accuracy, area under the ROC curve, F1 and calibration error, and the F1 of each class.
+
+    Args:
+        event: the one of two classes whose F1 is measured.
+    """
     each = {f"f1 {name}": partial(f1, place=place) for place, name in enumerate(names)}
     for metric in each.values():
         metric.higher_is_better = True  # type: ignore[attr-defined]  # a class's name says nothing about it
     found: dict[str, Measure] = {"accuracy": accuracy, "auc": auc, "f1": f1, "calibration_error": calibration_error}
+    found |= {} if event == 1 else {"f1": each[f"f1 {names[event]}"]}
     return found | (each if 2 < len(names) <= _MOST_CLASSES else {})
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 Kind = Literal["number", "category", "date", "text", "key", "ignore"]
 
@@ -45,6 +45,13 @@ class ColumnSettings(BaseModel):
     values: dict[str, str | int | float] = Field(default_factory=dict)
     missing: tuple[str, ...] = ()
     not_missing: tuple[str, ...] = ()
+
+    @field_validator("missing", mode="before")
+    @classmethod
+    def _accept_numbers(cls, given: Any) -> Any:
+        if not isinstance(given, list | tuple):
+            return given
+        return tuple(str(each) if type(each) in (int, float) else each for each in given)
 
 
 def is_yes_or_no(text: str) -> bool:

@@ -1,6 +1,7 @@
 """The files `site.toml`, in which the owner of tables describes their columns.
 
 One holds for all tables in its folder and below it. For a column that several describe, the nearest one counts.
+`header = ["age", "sex"]` names the columns of tables without a header, as `from = "column 1"` and so on would.
 """
 
 from __future__ import annotations
@@ -36,7 +37,23 @@ def read_site_file(path: Path) -> dict[str, ColumnSettings]:
     columns = whole.get("columns", {})
     if not isinstance(columns, Mapping):
         raise DataError(f"`{path}`: `columns` must be a table", "[columns.age]")
-    return {each: checked(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
+    found = {each: checked(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
+    return _name_columns(path, whole["header"], found) if "header" in whole else found
+
+
+def _name_columns(path: Path, header: object, described: dict[str, ColumnSettings]) -> dict[str, ColumnSettings]:
+    """Return the entries of a file whose `header` names the columns in their order."""
+    if not isinstance(header, list) or not all(isinstance(each, str) and each for each in header):
+        raise DataError(f"`{path}`: `header` must be a list of names", 'header = ["age", "sex"]')
+    if len(set(map(normal, header))) < len(header):
+        raise DataError(f"`{path}`: `header` has a name twice", "give each column a name of its own")
+    found, spelt = dict(described), {normal(name): name for name in described}
+    for place, name in enumerate(header, 1):
+        own = found.pop(spelt.get(normal(name), name), ColumnSettings())
+        if own.source is not None:
+            raise DataError(f"`{path}`: `{name}` is in `header`, and has `from`", "leave out one of them")
+        found[name] = own.model_copy(update={"source": f"column {place}"})
+    return found
 
 
 def list_site_files(data: Path, folder: Path, name: str = SITE) -> list[Path]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +23,7 @@ from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.spellings import merge_spellings
 from quorate.tasks.columns.written import unambiguous_numbers
+from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data_gate import DataRefused, get_gate
 from quorate.tasks.data_gate.column_rules import SITE as SITE
 from quorate.tasks.data_gate.people import join_origins
@@ -115,6 +118,7 @@ def read_rows(
     needed: Mapping[str, Kind | None] | None = None,
     trained_on: str | Sequence[str] = (),
     literal: bool = False,
+    only_needed: bool = False,
 ) -> Rows:
     """Read one or several files with the same columns.
 
@@ -129,6 +133,7 @@ def read_rows(
         needed: see `read_columns`.
         trained_on: the names of the files in `new_for` on which the model was trained.
         literal: `names` is the name of one file, even if it looks like a pattern.
+        only_needed: other columns than the needed ones are left out, so that files may differ in them.
 
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
@@ -144,6 +149,7 @@ def read_rows(
             path,
             mapping.settings,
             needed,
+            "ignore" if only_needed else "key",
             encoding=encoding,
             sheet=sheet,
             site=site,
@@ -152,7 +158,7 @@ def read_rows(
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [f"{path.name}: {note}" for note in table.notes]
-        parts.append(columns)
+        parts.append(ByName({columns.spelt(name): columns[name] for name in needed or ()}) if only_needed else columns)
     lengths = [len(next(iter(part.values())).values) for part in parts]
     files = pl.Series(np.repeat(np.arange(len(parts)), lengths))
     first = parts[0]
@@ -205,7 +211,8 @@ def read_columns(
         DataError: if the file can't be read, or lacks a column.
         DataRefused: if a site's rules forbid the file, or a column that is needed.
     """
-    gate, as_texts = get_table_gate(), {name: ColumnSettings(kind="text") for name in texts}
+    gate, described = get_table_gate(), ByName(settings)
+    as_texts = {name: ColumnSettings(kind="text") for name in texts if not described.has(name)}
     known = ByName(as_texts | dict(settings))
     own = {name: known[name] if known.has(name) else ColumnSettings() for name in needed or ()}
     own = {name: each.model_copy(update={"kind": (needed or {})[name] or each.kind}) for name, each in own.items()}
@@ -216,6 +223,7 @@ def read_columns(
         table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
     if gate is not None:
         _require_common_names(own, settings)
+    own, settings = _prefer_headings(own, table), _prefer_headings(settings, table)
     # At a site, a heading that a recipe's `encoding` has garbled must not switch off what is written about it.
     if needed is None and not partly and not (gate is not None and encoding):
         lacking = [name for name, each in settings.items() if not table.columns.has(each.source or name)]
@@ -239,6 +247,19 @@ def read_columns(
     if table.origins is not None:
         columns.update({name: replace(each, origins=table.origins) for name, each in columns.items()})
     return table, columns
+
+
+def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> dict[str, ColumnSettings]:
+    """Return settings in which columns that are described by their places go by their names, if a table has these."""
+
+    def has_heading(name: str, source: str | None) -> bool:
+        is_place = source is not None and re.fullmatch(r"column \d+", source) and not table.columns.has(source)
+        return bool(is_place) and table.columns.has(name)
+
+    return {
+        name: each.model_copy(update={"source": None}) if has_heading(name, each.source) else each
+        for name, each in settings.items()
+    }
 
 
 def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[str, ColumnSettings]) -> None:
@@ -278,6 +299,7 @@ def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -
     values = [each.values.clear(len(each.values)) if each.kind == "ignore" else each.values for each in found]
     whole, notes = pl.concat([each.cast(dtype) for each in values]), [each.note for each in found if each.kind == kind]
     if kind == "category" and not is_old_reading():
+        whole = whole if get_split_options().is_old else _unite_whole_numbers(whole, values)
         whole, merged = merge_spellings(whole, any(each.exact for each in found))
         notes.append(merged)
     markers = None
@@ -285,4 +307,16 @@ def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -
         empty = pl.Series(dtype=pl.String)
         markers = pl.concat([empty.clear(len(each.values)) if each.markers is None else each.markers for each in found])
     note, origins = "; ".join(dict.fromkeys(filter(None, notes))), join_origins([each.origins for each in found])
-    return replace(found[0], kind=kind, values=whole, note=note, origins=origins, markers=markers)
+    exact = found[0].exact or (kind == "number" and any(each.exact for each in found))
+    return replace(found[0], kind=kind, values=whole, note=note, origins=origins, markers=markers, exact=exact)
+
+
+def _unite_whole_numbers(whole: pl.Series, files: Sequence[pl.Series]) -> pl.Series:
+    """Return categories in which `1.0` of one file and `1` of another one are spelt as in most files."""
+    names = [set(each.cast(pl.String).drop_nulls().unique()) for each in files]
+    counts, spellings = Counter(name for own in names for name in own), dict[str, str]()
+    for long in (name for name in counts if re.fullmatch(r"-?\d+\.0", name) and name[:-2] in counts):
+        short = long[:-2]
+        if not any(long in own and short in own for own in names):
+            spellings |= {short: long} if counts[long] > counts[short] else {long: short}
+    return whole.replace(spellings) if spellings else whole

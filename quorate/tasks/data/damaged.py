@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import default_collate
@@ -84,6 +85,12 @@ def settled(task: Task, skip: Skip) -> Task:
         else:
             damage = Damage(dict.fromkeys(skip.get(name, ()), "named in the recipe"), 0, len(data))
         without[name], skipped[name] = _without(data, damage, name), sorted(damage.reasons)
+    if (records := task.records) is not None:
+        train, test = (
+            each.select_samples(np.delete(np.arange(len(each)), skipped[name])) if len(each) and skipped[name] else each
+            for name, each in (("train", records.train), ("test", records.test))
+        )
+        task = replace(task, records=replace(records, train=train, test=test))
     return replace(task, train=without["train"], test=without["test"], settled={**task.settled, SKIP: skipped})
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import polars as pl
 import torch
@@ -23,6 +23,27 @@ _FAR = 10.0  # times the largest value of the training data
 _FLAGS = {"true": 1.0, "false": 0.0}
 
 
+class Decision(NamedTuple):
+    """How a model of two classes decides.
+
+    Args:
+        event: The index of the class that is the event.
+        threshold: The probability of the event from which on the decision is for it.
+    """
+
+    event: int
+    threshold: float
+
+    def apply(self, logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
+        """Return the event's probability and the decided class for logits (n, 2), by the names of these columns."""
+        probability = logits.double().softmax(dim=1)[:, self.event]
+        decided = torch.where(probability >= self.threshold, self.event, 1 - self.event)
+        return {
+            "event_probability": [float(f"{each:.6g}") for each in probability.tolist()],
+            "decision": [classes[each] for each in decided.tolist()],
+        }
+
+
 class NewRows(NamedTuple):
     """The rows of a table.
 
@@ -35,6 +56,7 @@ class NewRows(NamedTuple):
         is_table: otherwise, a file of arrays.
         logits: the model's outputs are logits (n, classes), whose softmax is a probability.
         notes: what was assumed or left out.
+        decision: the event and its threshold, if the model has two classes.
     """
 
     x: Tensor
@@ -45,6 +67,11 @@ class NewRows(NamedTuple):
     is_table: bool = True
     logits: bool = False
     notes: Sequence[str] = ()
+    decision: Decision | None = None
+
+    def decide(self, logits: Tensor) -> dict[str, list[Any]]:
+        """Return the columns of `Decision.apply` for the model's outputs (n, ...); none if there is no event."""
+        return {} if self.decision is None or self.classes is None else self.decision.apply(logits, self.classes)
 
 
 def read_new_rows(path: Path, train: Data) -> NewRows:

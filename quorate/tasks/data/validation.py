@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
+from torch import Tensor
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Task
@@ -24,9 +26,48 @@ def on_training_data(task: Any, share: float) -> Task:
         RecipeError: if the data can't be divided into samples.
     """
     _require_rows(task)
-    kept, held_out = divided(len(task.train), share, "validation")
-    found: Task = replace(task, train=subset(task.train, kept), test=subset(task.train, held_out))
-    return found
+    is_held = choose_table_rows(task, None, share, "validation")
+    if is_held is None:
+        is_held = torch.zeros(len(task.train), dtype=torch.bool)
+        is_held[divided(len(task.train), share, "validation")[1]] = True
+    return use_validation_as_test(_move_to_validation(task, is_held), task)
+
+
+def choose_table_rows(task: Task, positions: Tensor | None, share: float, name: str) -> Tensor | None:
+    """Return a mask of the training rows that a stratified split holds out; None if the task makes no such splits.
+
+    Args:
+        positions: (n,), of the rows that are split; None: all.
+        name: of the setting with the share.
+    """
+    records = task.records
+    if records is None or records.splitter is None or len(records.train) != len(task.train):
+        return None
+    rows = slice(None) if positions is None else positions.numpy()
+    owner = None if task.train.key is None else task.train.key.numpy()[rows]
+    target, person = records.train.target[rows], records.train.person[rows]
+    return torch.from_numpy(records.splitter.choose(target, person, owner, share, name))
+
+
+def use_validation_as_test(held: Task, original: Task) -> Task:
+    """Return a task that is tested on its validation data, and has those of the task from which they were held out."""
+    if held.validation is None:
+        return held
+    records = held.records
+    if records is not None and original.records is not None:
+        tested = records.train.select_samples(np.arange(0)) if records.validation is None else records.validation
+        records = replace(records, test=tested, validation=original.records.validation)
+    return replace(held, test=held.validation, validation=original.validation, records=records)
+
+
+def _move_to_validation(task: Task, is_held: Tensor) -> Task:
+    """Return a task in which the training samples of a mask (n,) are the validation data."""
+    kept, held_out = (subset(task.train, each.nonzero()[:, 0]) for each in (~is_held, is_held))
+    records = task.records
+    if records is not None and len(records.train) == len(task.train):
+        train, validation = (records.train.select_samples(each.numpy()) for each in (~is_held, is_held))
+        records = replace(records, train=train, validation=validation)
+    return replace(task, train=kept, validation=held_out, records=records)
 
 
 def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
@@ -34,7 +75,8 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
 
     The division depends on the data alone, so it is the same for all seeds and engines. If samples have owners
     (`Data.key`), of whom none is in the test data, whole owners are held out, so that the validation data come from new
-    owners, too. Otherwise single samples are held out, and each owner keeps at least one.
+    owners, too. Otherwise single samples are held out, and each owner keeps at least one. The rows of
+    the task `table` are split as its test rows are: by its seed, stratified, and with each group on one side.
 
     Args:
         by_owner: whether whole owners may be held out; not if the workers are the owners.
@@ -48,7 +90,9 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
     train, tested = task.train, task.test.key
     is_held, whose = torch.zeros(len(train), dtype=torch.bool), ""
     owners, owner = (is_held.long() if train.key is None else train.key).unique(return_inverse=True)
-    if by_owner and len(owners) > 1 and (tested is None or not torch.isin(owners, tested).any()):
+    if (rows := choose_table_rows(task, None, share, "validation")) is not None:
+        is_held = rows
+    elif by_owner and len(owners) > 1 and (tested is None or not torch.isin(owners, tested).any()):
         chosen = divided(len(owners), share, "validation")[1]
         is_held, whose = torch.isin(owner, chosen), f", all those of {len(chosen):,} of {len(owners):,} owners,"
     else:
@@ -60,10 +104,9 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
     note = f"{int(is_held.sum()):,} of {len(train):,} training samples{whose} are held out as validation data"
     if train.has_copies:
         note += "; the DataLoader's sampler repeats samples, so copies of these may be trained on"
-    kept, held_out = (subset(train, each.nonzero()[:, 0]) for each in (~is_held, is_held))
-    object.__setattr__(kept, "damage", train.damage)
-    found: Task = replace(task, train=kept, validation=held_out, notes=[*task.notes, note])
-    return found
+    found = _move_to_validation(task, is_held)
+    object.__setattr__(found.train, "damage", train.damage)
+    return replace(found, notes=[*task.notes, note])
 
 
 def _require_rows(task: Any) -> None:

@@ -81,6 +81,15 @@ def column(usual):
     return generate
 
 
+def _listed(name):
+    return name and ["age", name]
+
+
+def _conditions(draw, folder):
+    name = column((None, None, None, "age"))(draw, folder)
+    return name and {name: {"missing": False}}
+
+
 CLASSES = {"name": "label", "kind": "category", "categories": ["no", "yes"]}
 AGE = {"name": "age", "kind": "number", "center": 60.0, "scale": 30.0}
 OTHER_FEATURES = (
@@ -154,6 +163,15 @@ TASKS = {
             "l2": _L2,
             "categories": one(None, {"label": ["no", "yes"]}, rare=({"diagnosis": ["flu"]}, {"income": ["1"]})),
             "features": lambda draw, folder: table_features(draw, folder) if draw.chance(0.5) else None,
+            "predictors": lambda draw, folder: _listed(column((None,))(draw, folder)),
+            "rows": _conditions,
+            "group": column((None,)),
+            "time": column((None,)),
+            "event": one(None, rare=("no",)),
+            "threshold": one(None, rare=(0.2,)),
+            "class_weights": one(None, rare=("balanced", {"yes": 2.0})),
+            "split_seed": one(None, 1),
+            "preprocessing": one(None, rare=("0.3",)),
             **_TABLE_FILE,
         },
     ),

@@ -1,0 +1,91 @@
+"""Decides how the columns of a table become inputs and targets."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import polars as pl
+
+from quorate.core.errors import DataError
+from quorate.tasks.columns import ByName
+from quorate.tasks.columns.encoding import FEW, HOLDS, Feature, build_classes, input_of, target_of
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import to_write
+from quorate.tasks.records import Integers
+from quorate.tasks.tabular.selection import Roles, Selection
+
+
+def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
+    """Return the target: the classes that the recipe lists, or else the classes or the scale of all rows."""
+    given = {columns.spelt(name): each for name, each in roles.categories.items()}
+    column = columns[roles.target]
+    return build_classes(column.name, sorted(given[column.name])) if column.name in given else target_of(column)
+
+
+def fit_features(
+    columns: ByName[Column], roles: Roles, target: Feature, rows: Integers | None, is_linear: bool
+) -> tuple[Feature, ...]:
+    """Return how the predictors become inputs, followed by the target.
+
+    Args:
+        rows: The positions (n,) of the rows from which scales, medians and categories come; None for all.
+        is_linear: Whether numbers will not be limited. Their scale is then the root mean square of their distance from
+            the median, so that a heavy tail does not make gradient descent diverge.
+
+    Raises:
+        DataError: If no column can be an input.
+    """
+    given = {columns.spelt(name): tuple(sorted(each)) for name, each in roles.categories.items()}
+    positions, found = None if rows is None else pl.Series(rows).cast(pl.get_index_type()), list[Feature]()
+    for column in roles.list_predictors(columns):
+        column = column.with_categories(given[column.name]) if column.name in given else column
+        if positions is not None and column.kind in ("number", "date", "category"):
+            column = replace(column, values=column.values.gather(positions))
+        if (feature := input_of(column)) is None:
+            continue
+        if column.name in given:
+            feature = feature.model_copy(update={"categories": given[column.name]})
+        if is_linear and feature.kind != "category":
+            spread = float(np.sqrt(np.mean((column.values.drop_nulls().to_numpy() - feature.center) ** 2)))
+            feature = feature.model_copy(update={"scale": spread or feature.scale})
+        found.append(feature)
+    if not found:
+        which = "in `predictors`" if roles.predictors else f"besides `{roles.target}`"
+        raise DataError(f"no column {which} holds numbers or categories that differ", "name another file")
+    if rows is not None and target.kind == "number":
+        values = columns[target.name].values.to_numpy()[rows]
+        target = target.model_copy(update={"center": float(values.mean()), "scale": float(values.std()) or 1.0})
+    return *found, target
+
+
+def describe_target(column: Column, target: Feature) -> list[str]:
+    """Return a note if a target of numbers with few different values may be meant in the other way."""
+    if column.kind != "number":
+        return []
+    if len(target.categories) > 2:
+        setting = to_write('kind = "number"', column.name, "site.toml")
+        return [f"`{column.name}`: read as {len(target.categories)} classes; if it is a count or a score, {setting}"]
+    if not target.categories and not column.exact and column.values.head(10_000).n_unique() <= FEW:
+        setting = to_write('kind = "category"', column.name, "site.toml")
+        return [f"`{column.name}`: read as numbers; if they are the codes of classes, {setting}"]
+    return []
+
+
+def summarize(rows: Selection, roles: Roles, features: Sequence[Feature], without_target: int) -> list[str]:
+    """Return notes on listed predictors that are not used, and a line on the rows and columns that are."""
+    kinds = Counter(each.kind for each in features[:-1])
+    counts = ", ".join(f"{count} {kind if count == 1 else HOLDS[kind]}" for kind, count in kinds.items())
+    columns = rows.columns
+    used = {columns.spelt(name) for name in (*(each.name for each in features), roles.time) if name}
+    used |= {columns.spelt(roles.group)} if columns.has(roles.group) else set()
+    out = [f"`{name}`" for name in columns if name not in used]
+    more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""
+    more += f"; left out {without_target:,} rows without `{features[-1].name}`" if without_target else ""
+    unused = [name for name in roles.predictors if columns.spelt(name) not in used]
+    return [
+        *(f"`{name}` of `predictors` is left out: it has a single value, or is not in `features`" for name in unused),
+        f"{len(rows):,} rows, `{features[-1].name}` from {counts}{more}",
+    ]

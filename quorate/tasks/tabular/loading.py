@@ -1,0 +1,125 @@
+"""Turns the selected rows of a table into the data of a task."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+
+from quorate.core.errors import DataError
+from quorate.tasks import Data
+from quorate.tasks.columns.encoding import Feature, list_assumptions
+from quorate.tasks.data.absent import absent
+from quorate.tasks.data.split_options import get_split_options
+from quorate.tasks.data.stratified import Splitter
+from quorate.tasks.records import Records
+from quorate.tasks.tabular.fitting import describe_target, fit_features, fit_target, summarize
+from quorate.tasks.tabular.leaks import warn_of_leaks
+from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
+from quorate.tasks.tabular.selection import Roles, Selection, Source, count_by_owner, select_rows
+from quorate.tasks.tabular.splitting import find_parts, split_part
+
+TEST_SHARE = 0.2
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """The data of a task.
+
+    Args:
+        stored_features: The features as the run's recipe holds them, which don't depend on the model.
+        features: The features by which the inputs were encoded.
+        records: The records of the training and the test data.
+        rows: The number of rows by which the default weight decay is divided.
+        class_counts: The number of rows of each class in `file`.
+        without_target: The number of rows without a target, by owner.
+        not_selected: The number of rows that don't meet the conditions, by owner.
+        splitter: Makes further splits; None for old runs, and without data.
+    """
+
+    stored_features: Sequence[Feature]
+    features: Sequence[Feature]
+    train: Data
+    test: Data
+    records: tuple[Records, Records]
+    rows: int
+    class_counts: Sequence[int] = ()
+    without_target: dict[int, int] = field(default_factory=dict)
+    not_selected: dict[int, int] = field(default_factory=dict)
+    splitter: Splitter | None = None
+    notes: Sequence[str] = ()
+
+
+def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError) -> Loaded:
+    """Return the data of a machine that has no table, which only show the shapes."""
+    width, dtype = sum(each.width for each in features[:-1]), torch.int64 if features[-1].categories else torch.float32
+    (train, test), empty = absent(width, dtype, error), build_empty_records(len(features) - 1)
+    return Loaded(features, _adapt_to_model(features, is_linear), train, test, (empty, empty), len(train))
+
+
+def load_table(
+    source: Source,
+    rows: Selection,
+    roles: Roles,
+    given: Sequence[Feature],
+    file: str | Sequence[str],
+    test_file: str | Sequence[str],
+    share: float,
+    seed: int | None,
+    is_linear: bool,
+) -> Loaded:
+    """Split the rows, fit the features on the training rows, and encode all of them.
+
+    Args:
+        rows: The selected rows of `file`.
+        given: The recipe's features; empty if they follow from the data.
+        share: The recipe's `test`.
+        seed: The seed of the splits; None for the recipe's.
+        is_linear: Whether numbers are not limited.
+    """
+    options, target = get_split_options(), given[-1] if given else fit_target(rows.columns, roles)
+    tested = select_rows(source, test_file, roles, rows) if test_file else None
+    whole, test, warnings = find_parts(rows, tested, roles, target, options.separate_owners, source.is_old)
+    notes, splitter = [*rows.notes, *(tested.notes if tested is not None and not source.is_old else ())], None
+    if not source.is_old or roles.group:
+        replaces_held_out = test is None and share > 0 and options.held_out > 0
+        splitter = Splitter(options.seed if seed is None else seed, bool(target.categories), replaces_held_out)
+        if replaces_held_out:
+            share = options.held_out if share == TEST_SHARE else share
+            notes.append(f"a client with its own test rows ({share:.0%} of the table) holds out no further ones")
+    train, test = split_part(whole, share, splitter) if test is None else (whole, test)
+    stored = given or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
+    features = _adapt_to_model(stored, is_linear)
+    notes += list_assumptions(rows.columns, features)
+    if not source.is_old:
+        notes += [*describe_target(rows.columns[target.name], target), *warnings, *warn_of_leaks(train, features)]
+    if roles.group and train.person is not None and test.person is not None:
+        counts = len(np.unique(train.person)), len(np.unique(test.person))
+        notes.append(f"groups by `{roles.group}`: {counts[0]:,} for the training, {counts[1]:,} for the test")
+    builder = RecordBuilder(source, file, roles, features)
+    test_builder = builder if tested is None else RecordBuilder(source, test_file, roles, features, len(rows))
+    return Loaded(
+        stored,
+        features,
+        build_data(train, features),
+        build_data(test, features),
+        (builder.build(train), test_builder.build(test)),
+        len(train.rows if source.is_old else whole.rows),
+        whole.y.bincount(minlength=len(target.categories)).tolist() if target.categories else (),
+        count_by_owner(np.delete(rows.owner, whole.rows)),
+        rows.not_selected,
+        splitter,
+        [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
+    )
+
+
+def _adapt_to_model(features: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:
+    """Return the features without the limit on numbers if the model is linear."""
+    if not is_linear:
+        return features
+    unlimited = (
+        each if each.kind == "category" else each.model_copy(update={"limited": False}) for each in features[:-1]
+    )
+    return *unlimited, features[-1]

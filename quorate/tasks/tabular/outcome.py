@@ -1,0 +1,102 @@
+"""The classes of a table's target: which one is the event, and how much each one weighs in the loss."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+
+import polars as pl
+
+from quorate.core.errors import RecipeError
+from quorate.tasks.columns.encoding import Feature, format_value, places_of
+
+_ABSENT = re.compile(
+    r"0|-|n|f|false|nein|nee|nie|n\u00e3o|\u043d\u0435\u0442|none|neg|negativ|negative|absent|healthy|gesund|benign"
+    r"|normal|controls?|alive|living|survived|survivor|censored|ok|good|ham|legit|legitimate|(no|not|non|without)(\W.*)?"
+    r"|(no|not|non)_.*"
+)
+_PRESENT = re.compile(
+    r"1|\+|y|yes|true|ja|j|oui|s[i\u00ed]|sim|tak|\u0434\u0430|pos|positiv|positive|present|event|cases?|sick|ill"
+    r"|diseased?|malignant|abnormal|dead|death|died|deceased|relapsed?|failed|failure|fraud|spam|default|churn(ed)?"
+)
+
+
+def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | None, list[str]]:
+    """Return the index of the class that is the event, and a note if it was guessed; None unless there are two classes.
+
+    The guess depends on the names alone, so that a server without data and all sites make the same one.
+
+    Raises:
+        RecipeError: If the target has no such class, or not exactly two.
+    """
+    if event is not None:
+        require_two_classes(target, "event")
+        return _find_class(target, format_value(event), "event"), []
+    if len(target.categories) != 2:
+        return None, []
+    first, second = (_score(each.casefold()) for each in target.categories)
+    is_numbered = all(re.fullmatch(r"-?[\d.]+", each) for each in target.categories)
+    index = int(is_numbered or second >= first)
+    other = json.dumps(target.categories[1 - index], ensure_ascii=False)
+    return index, [
+        f"the event is `{target.name}` = `{target.categories[index]}`; if not, write event = {other} in [task]"
+    ]
+
+
+def _score(name: str) -> int:
+    """Return 1 for a name that usually means an event, -1 for one that means its absence, and 0 for others."""
+    return bool(_PRESENT.fullmatch(name)) - bool(_ABSENT.fullmatch(name))
+
+
+def require_two_classes(target: Feature, setting: str) -> None:
+    """Refuse a setting that is about the event, unless the target has two classes.
+
+    Raises:
+        RecipeError: With what the target holds.
+    """
+    if len(target.categories) != 2:
+        found = f"has {len(target.categories)}" if target.categories else "holds numbers"
+        raise RecipeError(
+            f"`{setting}` is for a target with two classes, but `{target.name}` {found}",
+            'leave it out, or map the values to two classes in site.toml: values = {0 = "no", 1 = "yes", 2 = "yes"}',
+        )
+
+
+def _find_class(target: Feature, name: str, setting: str) -> int:
+    place = places_of(pl.Series([name]), {each: place for place, each in enumerate(target.categories)}, -1)[0]
+    if place < 0:
+        known = ", ".join(f"`{each}`" for each in target.categories[:10])
+        raise RecipeError(f"`{setting}` names `{name}`, which is no class of `{target.name}`", f"its classes: {known}")
+    return int(place)
+
+
+def balance_classes(target: Feature, counts: Sequence[float]) -> dict[str, float]:
+    """Return the weights by which all classes count alike: rows / (classes * rows of the class), as in scikit-learn."""
+    rows = [max(1.0, float(each)) for each in counts]
+    return {name: sum(rows) / (len(rows) * each) for name, each in zip(target.categories, rows, strict=True)}
+
+
+def list_class_weights(target: Feature, weights: Mapping[str, float]) -> tuple[list[float], str]:
+    """Return the weight of each class, which is 1 if it is not named, and a note on their effect.
+
+    Raises:
+        RecipeError: If the target holds numbers or lacks a class, or a weight is not positive.
+    """
+    if not target.categories:
+        raise RecipeError(f"`class_weights` is for classes, but `{target.name}` holds numbers", "leave it out")
+    found = [1.0] * len(target.categories)
+    for name, weight in weights.items():
+        if not (math.isfinite(weight) and 1e-12 < weight < 1e12):
+            raise RecipeError(
+                f"a class weight must be positive; got {weight} for `{name}`", "class_weights = {yes = 5}"
+            )
+        found[_find_class(target, name, "class_weights")] = weight
+    shown = ", ".join(
+        f"`{name}` {weight:.3g}" for name, weight in list(zip(target.categories, found, strict=True))[:10]
+    )
+    return found, (
+        f"class weights: {shown}. They multiply the odds of each class by about its weight, so the probabilities are"
+        " no longer risks; to keep them, set `threshold` instead"
+    )

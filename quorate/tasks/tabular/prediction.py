@@ -1,0 +1,106 @@
+"""Reads new rows, for which a trained model of the task `table` predicts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import DataError
+from quorate.tasks.columns import ByName, normal
+from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import Kind
+from quorate.tasks.columns.tables import Rows, read_rows
+from quorate.tasks.data.new_rows import Decision, NewRows, own_keys
+from quorate.tasks.readers.old_reading import is_old_reading
+from quorate.tasks.tabular.conditions import apply_conditions
+from quorate.tasks.tabular.selection import Roles, Source
+
+
+@dataclass(frozen=True)
+class TableReader:
+    """Reads the rows of a file for which a trained model predicts.
+
+    Args:
+        file: The files on which the model was trained.
+        decision: The event and its threshold; None unless the target has two classes, and for old runs.
+    """
+
+    source: Source
+    features: Sequence[Feature]
+    file: str | Sequence[str]
+    roles: Roles
+    decision: Decision | None
+
+    def __call__(self, path: Path) -> NewRows:
+        source = self.source
+        read = partial(
+            read_rows,
+            path.parent,
+            path.name,
+            source.sheet,
+            source.encoding,
+            source.site,
+            new_for=source.data or path.parent,
+            trained_on=self.file if source.data else (),
+        )
+        with source.reading():
+            found = encode_new_rows(read, self.features, self.roles)
+            notes = [*found.notes, *self._list_outsiders(read)]
+        return found._replace(decision=self.decision, notes=notes)
+
+    def _list_outsiders(self, read: Callable[..., Rows]) -> list[str]:
+        """Return a note on new rows that don't meet those of the training's conditions whose columns they have."""
+        conditions = [each for each in self.roles.conditions if normal(each.column) != normal(self.roles.target)]
+        if not conditions:
+            return []
+        kinds: dict[str, Kind] = {normal(each.name): each.kind for each in self.features if each.kind != "category"}
+        try:
+            columns = read(needed={each.column: kinds.get(normal(each.column)) for each in conditions}).columns
+            mask, _ = apply_conditions(columns, tuple(each for each in conditions if columns.has(each.column)))
+        except DataError as error:
+            return [f"the conditions of `rows` were not checked: {error.problem}"]
+        outside = len(mask) - int(mask.sum())
+        text = f"{outside:,} of {len(mask):,} rows don't meet the conditions of `rows`, on which the model was trained"
+        return [text] if outside else []
+
+    def find_limited_inputs(self) -> Tensor:
+        """Return a mask (inputs,) of the inputs that are limited to the range from -3 to 3."""
+        limited = [each.limited or place > 0 for each in self.features[:-1] for place in range(each.width)]
+        return torch.tensor(limited, dtype=torch.bool)
+
+
+def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], roles: Roles | None = None) -> NewRows:
+    """Return the inputs of new rows, with their keys, and their targets if all have one.
+
+    Args:
+        read: A function that reads the rows, given the argument `needed` of `read_rows`.
+        roles: The columns that the recipe names. Its group is the key of the rows, and its time is none.
+    """
+    needed: dict[str, Kind | None] = {each.name: each.kind for each in features}
+    for each in features if is_old_reading() else features[-1:]:  # classes may be numbers, in any of their forms
+        needed[each.name] = None if each.kind == "category" else each.kind
+    try:
+        rows = read(needed=needed)
+    except DataError:  # maybe what is to be predicted is filled with something else
+        rows = read(needed={each.name: needed[each.name] for each in features[:-1]})
+    y, notes = None, [*rows.notes, *list_surprises(rows.columns, features[:-1])]
+    with suppress(DataError):  # most files with new rows have no targets
+        y, known = targets(rows.columns, features[-1])
+        y = y if len(known) == len(rows) else None
+        if 0 < len(known) < len(rows):
+            notes.append(f"no measures: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
+    classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
+    keys = own_keys(rows.columns, needed) if roles is None else _find_keys(rows.columns, list(needed), roles)
+    return NewRows(x, y, *keys, classes, logits=classes is not None, notes=notes)
+
+
+def _find_keys(columns: ByName[Column], used: list[str], roles: Roles) -> tuple[str, list[str]]:
+    others = [roles.time] if roles.time else []
+    return own_keys(columns, [*used, *others, *(each.column for each in roles.conditions)], roles.group)

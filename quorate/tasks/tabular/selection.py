@@ -1,0 +1,223 @@
+"""Reads the rows and columns of a table that a recipe chooses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import polars as pl
+
+from quorate.core.errors import DataError, RecipeError
+from quorate.tasks.columns import ByName, normal
+from quorate.tasks.columns.encoding import HOLDS, as_text, places_of
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import to_write
+from quorate.tasks.columns.tables import Rows, chosen, read_rows
+from quorate.tasks.data.split_options import get_split_options, use_split_options
+from quorate.tasks.data_gate import get_gate
+from quorate.tasks.readers.old_reading import use_old_reading
+from quorate.tasks.records import Integers
+from quorate.tasks.tabular.conditions import Condition, apply_conditions
+
+
+@dataclass(frozen=True)
+class Roles:
+    """The columns that a recipe names, and its conditions on rows; the arguments are those of `table`.
+
+    Raises:
+        RecipeError: If a column has two roles that exclude each other.
+    """
+
+    target: str
+    owner: str = ""
+    group: str = ""
+    time: str = ""
+    predictors: tuple[str, ...] = ()
+    conditions: tuple[Condition, ...] = ()
+    categories: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for role, other in (("time", "target"), ("group", "target"), ("group", "time"), ("owner", "time")):
+            if (name := getattr(self, role)) and normal(name) == normal(getattr(self, other)):
+                raise RecipeError(f"`{name}` can't be both `{other}` and `{role}`", f"name another column as `{role}`")
+        if len(set(self.predictors)) < len(self.predictors):
+            twice = next(name for name in self.predictors if self.predictors.count(name) > 1)
+            raise RecipeError(f"`predictors` lists `{twice}` twice", "list each column once")
+        self.require_predictors(self.predictors, "predictors")
+
+    def require_predictors(self, names: Sequence[str], setting: str) -> None:
+        """Refuse predictors that have another role.
+
+        Raises:
+            RecipeError: With the column and its role.
+        """
+        for role in ("target", "owner", "group", "time") if setting == "predictors" else ("group", "time"):
+            if (name := getattr(self, role)) and normal(name) in map(normal, names):
+                raise RecipeError(
+                    f"`{name}` is the `{role}`, so it can't be a predictor", f"remove it from `{setting}`"
+                )
+
+    def list_predictors(self, columns: ByName[Column]) -> list[Column]:
+        """Return the columns that may become inputs: the listed ones, or else all without another role."""
+        if self.predictors:
+            return [columns[name] for name in self.predictors]
+        group = self.group if columns.has(self.group) else ""  # a site's rules may withhold its column of people
+        others = {columns.spelt(name) for name in (self.target, self.owner, self.time, group) if name}
+        return [column for name, column in columns.items() if name not in others]
+
+
+def is_person_of_site(name: str) -> bool:
+    """Return whether a site's rules tell people apart by this column. The origins of rows then take its place."""
+    gate = get_gate()
+    return gate is not None and bool(name) and normal(name) == normal(gate.rules.person)
+
+
+@dataclass(frozen=True)
+class Source:
+    """Where and how tables are read; the arguments are those of `table`.
+
+    Args:
+        old_reading: Whether tables are read as up to version 0.3.
+        is_old: See `SplitOptions.is_old`.
+    """
+
+    data: Path | None
+    sheet: str
+    encoding: str
+    site: str
+    old_reading: bool = False
+    is_old: bool = False
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Read cells by the rules of the run's version while the context lasts."""
+        with use_old_reading(self.old_reading), use_split_options(get_split_options()._replace(is_old=self.is_old)):
+            yield
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The rows that meet a recipe's conditions.
+
+    Args:
+        columns: Their columns.
+        owner: The number (n,) of each row's owner, or else of its file.
+        owner_names: The names of the owners, which are numbered from 1; empty if files are the owners.
+        not_selected: The number of other rows, by owner.
+        notes: What was assumed or left out.
+    """
+
+    columns: ByName[Column]
+    owner: Integers
+    owner_names: tuple[str, ...]
+    not_selected: dict[int, int]
+    notes: list[str]
+
+    def __len__(self) -> int:
+        return len(self.owner)
+
+
+def count_by_owner(owner: Integers) -> dict[int, int]:
+    """Return the number of rows of each owner that has some."""
+    return {number: int(count) for number, count in enumerate(np.bincount(owner)) if count}
+
+
+def select_rows(
+    source: Source, files: str | Sequence[str], roles: Roles, training: Selection | None = None
+) -> Selection:
+    """Read files, and return the rows that meet the recipe's conditions.
+
+    Args:
+        training: The rows of `file`, if these are the test files. Owners keep the numbers that they have there.
+
+    Raises:
+        DataError: If a file can't be read, lacks a column that the recipe names, or no row meets the conditions.
+    """
+    rows = _read(source, files, roles)
+    columns, notes = ByName(rows.columns), list(rows.notes)
+    for name in filter(None, (*roles.predictors, roles.time)):
+        columns[columns.spelt(name)] = chosen(columns[name])
+    if roles.owner and (training is None or (columns.has(roles.owner) and not source.is_old)):
+        owner, names = _number_owners(columns[roles.owner], () if training is None else training.owner_names)
+    else:
+        owner, names = rows.files.cast(pl.Int64).to_numpy(), ()
+    not_selected = dict[int, int]()
+    if roles.conditions:
+        mask, unmatched = _find_selected(columns, roles)
+        kept, not_selected = mask.arg_true(), count_by_owner(owner[~mask.to_numpy()])
+        columns, owner = ByName({name: each.take(kept) for name, each in columns.items()}), owner[kept.to_numpy()]
+        of_what = "rows" if training is None else "test rows"
+        notes += [*unmatched, f"{len(kept):,} of {len(mask):,} {of_what} meet the conditions of `rows`"]
+    _require_kinds(columns, roles)
+    return Selection(columns, owner, names, not_selected, notes)
+
+
+def _read(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
+    """Read all columns. If that fails and the recipe lists its predictors, read only the columns that it names."""
+    group = (roles.group,) if roles.group and not is_person_of_site(roles.group) else ()
+    read = partial(read_rows, source.data, files, source.sheet, source.encoding, source.site, texts=group)
+    try:
+        return read()
+    except DataError as error:
+        if not roles.predictors:
+            raise
+        named = (roles.target, roles.owner, roles.time, *group, *roles.predictors)
+        needed = dict.fromkeys(filter(None, (*named, *(each.column for each in roles.conditions))))
+        rows = read(needed=needed, only_needed=True)
+        return replace(rows, notes=[*rows.notes, f"read only the columns that the recipe names: {error.problem}"])
+
+
+def _number_owners(column: Column, known: Sequence[str]) -> tuple[Integers, tuple[str, ...]]:
+    """Return the number (n,) of each row's owner, from 1 and with 0 for a missing one, and the names of all owners."""
+    text = as_text(column)
+    new = text.drop_nulls().unique().sort()
+    if known:
+        new = new.filter(places_of(new, {name: place for place, name in enumerate(known)}, -1) < 0)
+    names = (*known, *new)
+    if not names:
+        return np.zeros(len(text), dtype=np.int64), ()
+    return places_of(text, {name: place for place, name in enumerate(names, 1)}, 0).fill_null(0).to_numpy(), names
+
+
+def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, list[str]]:
+    """Return the mask (n,) of the rows that meet the conditions, and notes."""
+    for each in roles.conditions:
+        is_id = normal(each.column) == normal(roles.group) or is_person_of_site(each.column)
+        if is_id and each.test != "missing":
+            raise RecipeError(
+                f"`rows` can't choose by `{each.column}`, which identifies people", "choose rows by other columns"
+            )
+    mask, notes = apply_conditions(columns, roles.conditions)
+    if not mask.any():
+        raise DataError(
+            f"none of the {len(mask):,} rows meets the conditions of `rows`",
+            notes[0] if notes else "`quorate data FILE` shows the values of each column",
+        )
+    return mask, notes
+
+
+def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
+    """Refuse listed predictors that no model can use, and times that are no numbers from 0 on."""
+    for column in (columns[name] for name in roles.predictors):
+        if column.kind in ("text", "key", "ignore") and not column.is_empty:
+            raise DataError(
+                f"`predictors` lists `{column.name}`, which holds {HOLDS[column.kind]}",
+                "remove it, or " + to_write('kind = "category" or kind = "number"', column.name, "site.toml"),
+            )
+    if not roles.time:
+        return
+    time = columns[roles.time]
+    if time.kind != "number":
+        raise DataError(
+            f"`time` must be a column of numbers, but `{time.name}` holds {HOLDS[time.kind]}",
+            "name a column with durations, such as the days until the event or the end of follow-up",
+        )
+    if negative := int((time.values < 0).sum()):
+        raise DataError(
+            f"`time` can't be negative, but `{time.name}` is in {negative:,} rows",
+            "correct them, or " + to_write('missing = ["-1"]', time.name, "site.toml"),
+        )

@@ -1,0 +1,103 @@
+from dataclasses import replace
+
+import numpy as np
+import polars as pl
+import pytest
+import torch
+
+from quorate.core.errors import DataError
+from quorate.core.prng import Rand
+from quorate.federated.evaluation import split_samples, split_validation_samples
+from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.stratified import Splitter
+from tests.tasks.data_gate.sites import load_guarded, table
+from tests.tasks.tabular.tables import build_recipe, draw_patients, list_marks, list_warnings, load
+
+NATURAL = {"partition": {"name": "natural"}}
+
+
+def test_each_class_gets_its_share_and_the_split_follows_the_seed(tmp_path):
+    tasks = [load(tmp_path, draw_patients(), {"seed": seed}) for seed in (0, 1)]
+    assert [each.test.y.bincount().tolist() for each in tasks] == [[16, 4]] * 2
+    assert list_marks(tasks[0].records.test) != list_marks(tasks[1].records.test)
+    assert torch.equal(load(tmp_path, None, {"seed": 1}, split_seed=0).test.x, tasks[0].test.x)
+
+
+def test_each_row_has_the_same_chance():
+    target = np.array([0] * 7 + [1] * 3)
+    chosen = np.mean([Splitter(seed, True).choose(target, None, None, 0.2, "test") for seed in range(400)], axis=0)
+    assert abs(chosen - 0.2).max() < 4 * np.sqrt(0.2 * 0.8 / 400)
+
+
+def test_owners_that_are_too_small_are_split_together():
+    assert Splitter(0, True).choose(np.arange(50) % 2, None, np.arange(50), 0.2, "test").sum() == 10
+
+
+@pytest.mark.parametrize("settings", [{}, {"group": "patient"}, {"target": "age", "validation": 0.25}])
+def test_a_site_holds_out_the_rows_that_it_does_in_a_simulation(tmp_path, settings):
+    sites = [draw_patients(rows, seed, visits=2) for seed, rows in enumerate((60, 80))]
+    sites[1] = sites[1].with_columns(pl.col("patient").str.replace("P1", "P0"))  # each site counts from the start
+    settings = {"predictors": ["mark"], **settings}
+    alone = [mark for site in sites for mark in list_marks(load(tmp_path, site, **settings).records.test)]
+    for number, site in enumerate(sites):
+        site.write_csv(tmp_path / f"site{number}.csv")
+    assert list_marks(load(tmp_path, None, NATURAL, file="site*.csv", **settings).records.test) == alone
+    together = pl.concat([site.with_columns(site=pl.lit(name)) for site, name in zip(sites, "ba", strict=True)])
+    assert list_marks(load(tmp_path, together, NATURAL, owner="site", **settings).records.test) == alone
+
+
+def test_no_split_separates_a_group(tmp_path):
+    frame = draw_patients(200, visits=4).sample(fraction=1.0, shuffle=True, seed=0)
+    frame[:100].write_csv(tmp_path / "a.csv")
+    frame[100:].write_csv(tmp_path / "b.csv")
+    people = dict(zip(frame["mark"], frame["patient"], strict=True))
+    stopping = {"early_stopping": {"metric": "accuracy", "validation": 0.2}}
+    task = load(tmp_path, None, stopping, file="?.csv", group="patient")
+    parts = [task.records.test, task.records.validation]
+    kept, held = split_samples(task, torch.arange(len(task.train)), 0.25, 0, Rand(0))
+    parts += [
+        task.records.train.select(each.numpy())
+        for each in (held, *split_validation_samples(task, kept, 0.2, 0, Rand(0)))
+    ]
+    ids = [{people[mark] for mark in list_marks(each)} for each in parts]
+    assert all(ids)
+    assert sum(map(len, ids)) == len(set.union(*ids)) == 50
+
+
+def test_the_people_of_a_site_stay_together_even_if_their_column_is_withheld(tmp_path):
+    draw_patients(visits=4).write_csv(tmp_path / "t.csv")
+    for settings in ({}, {"group": "patient"}):
+        task, _ = load_guarded(tmp_path, table("t.csv", **settings), columns=("age", "sick"), person="patient")
+        assert (task.records.train.count_people(), task.records.test.count_people()) == (20, 5)
+
+
+def test_test_files_lose_known_groups_and_keep_the_numbers_of_owners(tmp_path):
+    known, new = draw_patients(), draw_patients(seed=1).filter(pl.col("ward") == "west")
+    pl.concat([known.filter(pl.col("ward") == "west")[:3], new]).write_csv(tmp_path / "test.csv")
+    task = load(tmp_path, known, test_file="test.csv", group="patient", owner="ward")
+    assert list_marks(task.records.test) == new["mark"].to_list()
+    assert set(task.test.key.tolist()) == set(task.train.key[(known["ward"] == "west").to_numpy().copy()].tolist())
+    assert "3 test rows have a value that `file` has" in list_warnings(load(tmp_path, test_file="test.csv"))[0]
+    with pytest.raises(DataError, match="all rows of `test_file`"):
+        load(tmp_path, test_file="t.csv", group="patient")
+
+
+def test_a_site_holds_out_rows_once(tmp_path):
+    task = load(tmp_path, draw_patients(), {"program": {"name": "federated", "rounds": 1, "held_out": 0.3}})
+    kept, held = split_samples(task, torch.arange(len(task.train)), 0.3, 0, Rand(0))
+    assert (len(kept), len(held), len(task.test)) == (70, 0, 30)
+
+
+def test_features_are_fitted_on_the_training_rows(tmp_path):
+    task = load(tmp_path, draw_patients())
+    assert task.settled["features"][0]["center"] == pytest.approx(np.median(list_marks(task.records.train)))
+
+
+def test_an_old_run_keeps_its_rows_its_scales_and_its_limits(tmp_path):
+    frame = draw_patients()
+    frame.write_csv(tmp_path / "t.csv")
+    task = replace(build_recipe(tmp_path, {"seed": 5}, model="linear"), old_splits=True).task(tmp_path)
+    assert list_marks(task.records.test) == frame["mark"].gather(divided(100, 0.2)[1].tolist()).to_list()
+    assert (task.settled["features"][0]["center"], task.l2) == (pytest.approx(frame["mark"].median()), 5 / 80)
+    assert task.read_rows.find_limited_inputs().all()
+    assert task.read_rows.decision is None
