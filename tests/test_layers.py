@@ -45,6 +45,8 @@ MAY_WAIT = (
     "federated/encrypted_proofs/rounds.py",
     "federated/remote_evaluation.py",
     "federated/secure_rounds.py",
+    "federated/statistics/attempts.py",
+    "federated/statistics/rounds.py",
     "runs/federation/auditor.py",
     "runs/federation/relayed_client.py",
     "serving/private/federation.py",

@@ -2,7 +2,8 @@
 
 Its memory is a tree of tensors: the state of its algorithm, and the state of its codecs, such as the residual of error
 feedback. There are three kinds of requests: "train", a round of the algorithm; "evaluate", the quality of the model on
-the client's own data; "alone", the same of a model that the client trains locally, without the federation.
+the client's own data; "alone", the same of a model that the client trains locally, without the federation. Others serve
+secure aggregation, or the statistics of a study (`quorate.federated.statistics`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -21,6 +22,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
 from quorate.core.registry import settings
+from quorate.core.settings import StudySettings
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
@@ -41,8 +43,14 @@ from quorate.federated.private_updates import hides_losses, privacy_of, private_
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.sample_gradient import SampleGradient
+from quorate.federated.statistics import is_of_study, is_query
+from quorate.federated.statistics.catalog import build_statistics, trains_model
+from quorate.federated.statistics.messages import Sums
+from quorate.federated.statistics.records import build_site, find_schema
+from quorate.federated.statistics.site import OnContribution, SiteStatistics
 from quorate.federated.update_pieces import is_large_update
-from quorate.privacy.secure_aggregation import KINDS, Participants
+from quorate.privacy.secure_aggregation import KINDS, Participant, Participants
+from quorate.statistics import Disclosure, Site
 from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -54,6 +62,7 @@ if TYPE_CHECKING:
     from quorate.federated.encrypted_proofs.uploads import ProvenUpdates
     from quorate.federated.openings import Openings
     from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+    from quorate.tasks.records import Schema
 
 BUFFERS = "buffers"
 """Where a client's memory holds its own running statistics."""
@@ -101,6 +110,10 @@ class Client:
         withholds_measures: an update says nothing about the quality of the model that the client has received.
         openings: attaches to each protected update what the client's auditor needs; None: there are no such audits.
         rounds: The recipe's number of rounds, which limits the uploads of encrypted proofs.
+        program: The settings of the recipe's program by name, which decide its statistics; None: there are none.
+        study: The recipe's [study].
+        disclosure: The limits of a site's own rules on its statistics; None: it has no rules.
+        on_contribution: Is called with each answer to a query, before it is encoded.
     """
 
     training: Training
@@ -117,6 +130,49 @@ class Client:
     withholds_measures: bool = False
     openings: Openings | None = None
     rounds: int = 0
+    program: Mapping[str, Any] | None = None
+    study: StudySettings = field(default_factory=StudySettings)
+    disclosure: Disclosure | None = None
+    on_contribution: OnContribution = lambda statistic, contribution: None
+
+    @property
+    def trains(self) -> bool:
+        """Whether the recipe's clients train; if not, they refuse every request to do so."""
+        return self.program is None or trains_model(self.program)
+
+    @cached_property
+    def statistics(self) -> SiteStatistics:
+        """The statistics that the recipe allows the server to ask for."""
+        found = [] if self.program is None else build_statistics(self.training, self.study, self.program, self.size)
+        return SiteStatistics(found, Sums.of(self.uplink, self.size))
+
+    @cached_property
+    def schema(self) -> Schema | None:
+        """The columns of the task's records; None if statistics can't be computed from them."""
+        return find_schema(self.training)
+
+    def build_site(self, client: int, shard: Tensor, memory: Tree) -> Site:
+        """Return the data from which a client computes statistics; the task must have a `schema`.
+
+        Args:
+            shard: (n,), positions of all samples of the client.
+            memory: The client's memory, with its personal model.
+        """
+        assert self.schema is not None
+        own = self.disclosure or Disclosure(min_cell=1)
+        disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell))
+        trained_on, tested = self._trained_on(client, shard), self.evaluator.own(client, shard)
+        personal = partial(self.personal, memory=memory)
+        return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure)
+
+    def require_known(self, kind: str) -> None:
+        """Refuse a kind of request that belongs to a training, if the recipe has none.
+
+        Raises:
+            RunError: With the kind.
+        """
+        if not (self.trains or kind == "evaluate" or is_of_study(kind)):
+            raise RunError(f"the server sends a request `{kind[:100]}`, but this client's recipe has no training")
 
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
@@ -210,12 +266,32 @@ class Client:
             The results in the order of the tasks.
         """
         results: dict[int, Result] = {}
-        rounds = [place for place, task in enumerate(tasks) if task.request.kind == "train"]
+        for place, task in enumerate(tasks):
+            try:
+                self.require_known(task.request.kind)
+                if is_of_study(task.request.kind):
+                    results[place] = task.memory, self._take_part_in_study(task)
+            except QuorateError as error:
+                results[place] = error
+        rounds = [place for place, task in enumerate(tasks) if task.request.kind == "train" and place not in results]
         results |= zip(rounds, self._train_round([tasks[place] for place in rounds], train), strict=True)
         for place, task in enumerate(tasks):
             if place not in results:
                 results[place] = (self._protocol if task.request.kind in KINDS else self._evaluate)(task, train)
         return [results[place] for place in range(len(tasks))]
+
+    def _take_part_in_study(self, task: ClientTask) -> InMemoryReply:
+        """Answer a query, or help with the masks of its sum."""
+        request = task.request
+
+        def own() -> Participant:
+            return self._participant(task.client, request.round)
+
+        self.statistics.describe_request(request.kind)  # or refuse it
+        if not is_query(request.kind):
+            return self.statistics.help_with_masks(request, own)
+        site = self.build_site(task.client, task.shard, task.memory)
+        return self.statistics.answer(request, site, own, self.on_contribution)
 
     def _protocol(self, task: ClientTask, train: Train) -> Result:
         """Carry out a request of secure aggregation, which needs no training."""
@@ -522,7 +598,12 @@ class _Running:
 
 
 def client_of(
-    program: Any, training: Training, uplink: Exchange, size: int, participants: Participants | None = None
+    program: Any,
+    training: Training,
+    uplink: Exchange,
+    size: int,
+    participants: Participants | None = None,
+    study: StudySettings | None = None,
 ) -> Client:
     """Return the client function of a recipe.
 
@@ -532,12 +613,19 @@ def client_of(
         uplink: the recipe's exchange.
         size: number of clients.
         participants: see `Client`.
+        study: the recipe's [study]; None: that among the program's settings, or else the default.
 
     Raises:
         RecipeError: if the algorithm can't train the model.
     """
     assert isinstance(program, partial)
     chosen = {name: each.default for name, each in settings(program.func).items()} | program.keywords
+    study = study or chosen.get("study") or StudySettings()
+    if not trains_model(chosen):
+        unused = LocalSettings(Optimizer("sgd", {"lr": 1.0}))
+        return Client(
+            training, FedAvg(), unused, uplink, Exchange(), size, participants=participants, program=chosen, study=study
+        )
     if "algorithm" not in chosen:
         return gradient_client(
             training, uplink, size, chosen["optimizer"], chosen["batch"], chosen["micro_batch"], chosen["downlink"]
@@ -561,6 +649,8 @@ def client_of(
         participants,
         openings=openings,
         rounds=chosen.get("rounds", 0),
+        program=chosen,
+        study=study,
     )
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -18,18 +17,17 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.messages import Message, Ragged
+from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.exchange import Exchange
-from quorate.federated import InMemoryReply, Request
+from quorate.federated import InMemoryReply, Request, member_cards
 from quorate.federated.algorithms import Algorithm, Averaging
 from quorate.federated.client_measures import MEASURE
 from quorate.federated.private_updates import add_part_of_noise, encode_clipped, equal_weights, privacy_of
 from quorate.privacy.differential.discrete_noise import noise_terms
 from quorate.privacy.fixed_point import DTYPES, FixedPoint, MultiplePrecision
 from quorate.privacy.secure_aggregation import KINDS, MEMBERS, Participant, Refused, SecureAggregation, Words
-from quorate.privacy.secure_aggregation._members import CARD, accept_card, make_card
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.training.training import Training
 
@@ -151,7 +149,7 @@ class ProtectedUpdates:
     def request_like(self, kind: str) -> Mapping[str, Message]:
         """Return the shapes of a request of the protocol."""
         if kind == MEMBERS:
-            return {"cards": Ragged((torch.empty(self.clients, CARD, dtype=torch.uint8, device="meta"),))}
+            return member_cards.describe_request(self.clients)
         return self.protocol.request_like(kind, self.words, self.clients)
 
     def reply_like(self, kind: str) -> Mapping[str, Message]:
@@ -159,7 +157,7 @@ class ProtectedUpdates:
         if kind == "train":
             return {NAME: self.protocol.protected_like(self.words, self.clients)}
         if kind == MEMBERS:
-            return {"card": (torch.empty(CARD, dtype=torch.uint8),)}
+            return member_cards.describe_reply()
         return self.protocol.reply_like(kind, self.words, self.clients) if kind in KINDS else {}
 
     def encodings(self, terms: int) -> tuple[FixedPoint, FixedPoint]:
@@ -247,10 +245,7 @@ class ProtectedUpdates:
             Refused: if it would reveal more than a sum of enough clients.
         """
         if request.kind == MEMBERS:
-            for row in request.tensors["cards"][0]:
-                with suppress(Refused):  # then this client refuses what is signed by the key
-                    accept_card(row.numpy().tobytes(), own)
-            found: Mapping[str, Message] = {"card": (torch.frombuffer(bytearray(make_card(own)), dtype=torch.uint8),)}
+            found = member_cards.exchange_cards(request.tensors, own)
         else:
             found = self.protocol.reply(request.kind, request.tensors, self.words, own)
         return InMemoryReply(

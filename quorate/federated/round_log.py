@@ -27,6 +27,7 @@ from quorate.core.files import to_json
 from quorate.core.jsonl import append_line, read_lines, write_lines
 from quorate.core.trees import Tree, leaf
 from quorate.federated import Reply
+from quorate.federated.statistics import is_query
 
 FILE = "rounds.jsonl"
 
@@ -81,9 +82,10 @@ class RoundLog:
         """Record that clients were selected, and received so many bytes each.
 
         Args:
-            kind: of the request; only "train" selects clients.
+            kind: of the request; only "train" and queries select clients, the latter once in a round.
         """
         self._asked += clients if kind == "train" else []
+        self._asked += [client for client in clients if client not in self._asked] if is_query(kind) else []
         self._down += size * len(clients)
 
     def replied(self, size: int) -> None:
@@ -93,6 +95,11 @@ class RoundLog:
     def accepted(self, client: int) -> None:
         """Record that a client's reply was accepted."""
         self._accepted.append(client)
+
+    def acknowledged(self, reply: Reply) -> None:
+        """Record a reply that the server does not keep; one to a query counts as accepted, once in a round."""
+        if is_query(reply.kind) and reply.client not in self._accepted:
+            self._accepted.append(reply.client)
 
     def left_out(self, client: int, why: str) -> None:
         """Record that a client's accepted reply is not part of the model."""

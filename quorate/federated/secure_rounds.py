@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 import torch
 
-from quorate.core.messages import Message, Ragged
+from quorate.core.messages import Message
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.backlog import backlog_of
 from quorate.federated.client import uplink_context
+from quorate.federated.member_cards import MemberCards
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.protected_updates import (
     LOSS_TOO_LARGE,
@@ -28,7 +30,6 @@ from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import (
     KINDS,
     MAX_WEIGHT,
-    MEMBERS,
     InvalidUploads,
     NotRecoverable,
     Phase,
@@ -36,12 +37,10 @@ from quorate.privacy.secure_aggregation import (
     Steps,
     Upload,
 )
-from quorate.privacy.secure_aggregation._members import CARD
 
 T = TypeVar("T")
 _POLL = 1.0  # seconds between two looks at clients that are busy
 _ANNOUNCEMENT = "announcement"  # of the protocol, as clients remember it
-_MEMBERS = "members"  # the keys of clients
 _SUM = "sum"  # what the server has asked key holders to reveal, as it is found after a crash
 _REASONS = 3  # that an error message lists
 _LEAST_LEVELS = {8: 1, 16: 1, 32: 2**10}  # of a weighted mean, by bits; stochastic rounding needs fewer
@@ -80,9 +79,7 @@ class SecureRounds:
         self._reasons: list[str] = []
         self.on_phase: Callable[[Phase, Replies], None] = lambda phase, replies: None
         """Is called with each phase of the protocol, and the replies to it."""
-        self._keys: dict[str, float] | None = None  # of clients, as the others know them
-        self._cards: dict[str, str] = {}  # of clients whose keys have changed
-        self._informed: dict[int, float] = {}  # the keys of clients that know all cards
+        self._cards = MemberCards(server)
 
     @property
     def per_round(self) -> bool:
@@ -155,32 +152,11 @@ class SecureRounds:
 
     async def _introduce(self, round: int) -> None:
         """Let all clients know the new keys of those that have lost theirs, signed by their certificates."""
-        server = self._server
-        if self._keys is None:
-            noted = json.loads(server.noted(_MEMBERS) or "{}")
-            self._keys, self._cards = noted.get("keys", {}), noted.get("cards", {})
-        now = {client: key for client in server.present() if (key := server.facts(client).get(IDENTITY)) is not None}
-        changed = [client for client, key in now.items() if self._keys.get(str(client), key) != key]
-        if changed:
-            nothing = {"cards": Ragged((torch.empty(0, CARD, dtype=torch.uint8),))}
-            replies = await self._carry_out(Phase(MEMBERS, dict.fromkeys(changed, nothing)), round)
-            for client, reply in replies.items():
-                self._cards[str(client)] = reply["card"][0].numpy().tobytes().rstrip().hex()
-                self._keys[str(client)] = now[client]
-        new = {str(client): key for client, key in now.items() if str(client) not in self._keys}
-        if new or changed:
-            self._keys |= new
-            server.note(_MEMBERS, json.dumps({"keys": self._keys, "cards": self._cards}))
-        if changed:
-            self._informed.clear()
-        if not self._cards:
-            return
-        uninformed = [client for client, key in now.items() if self._informed.get(client) != key]
-        if uninformed:
-            content = b"".join(bytes.fromhex(each).ljust(CARD) for each in self._cards.values())
-            cards = {"cards": Ragged((torch.frombuffer(bytearray(content), dtype=torch.uint8).view(-1, CARD),))}
-            replies = await self._carry_out(Phase(MEMBERS, dict.fromkeys(uninformed, cards)), round)
-            self._informed |= {client: now[client] for client in replies}
+        steps = self._cards.introduce()
+        with suppress(StopIteration):
+            phase = next(steps)
+            while True:
+                phase = steps.send(await self._carry_out(phase, round))
 
     def settled(self, reply: Reply) -> bool | None:
         """Return whether a reply was accepted, if that was decided before the program received it."""

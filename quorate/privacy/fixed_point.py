@@ -1,11 +1,14 @@
 """Fixed-point numbers: real numbers as integers whose sum over all clients does not overflow.
 
 Parameters change by little, in a range that is known before (`FixedPoint`). Running statistics have the scale of the
-data, which nobody knows: `MultiplePrecision` encodes them in several words, so that any scale fits.
+data, which nobody knows: `MultiplePrecision` encodes them in several words, so that any scale fits. The sums of a study
+need all digits of float64: `WideFixedPoint`.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar
@@ -116,11 +119,7 @@ class MultiplePrecision:
                 f" encodes up to {limit:.3g}",
                 "lower the learning rate, and look for NaN or huge values in the data",
             )
-        rest, digits = x.double() * weight, []
-        for unit in self._units:
-            digits.append((rest / unit).round_())
-            rest = rest - digits[-1] * unit  # exact, as units are powers of 2
-        return torch.stack(digits).to(torch.int32)
+        return _split_digits(x.double() * weight, self._units)
 
     def decode(self, total: Tensor) -> Tensor:
         """Return a sum (words, k) of encoded tensors as real numbers (k,), in double precision."""
@@ -128,3 +127,61 @@ class MultiplePrecision:
         for digits, unit in zip(total, self._units, strict=True):
             found += digits.double() * unit
         return found
+
+
+@dataclass(frozen=True)
+class WideFixedPoint:
+    """An encoding of float64 numbers of nearly any scale by digits, a word of 32 bits each, of which `terms` are added.
+
+    Numbers are rounded to multiples of `RESOLUTION`, which changes none above 4e-15. Their sum is exact, and is rounded
+    to float64 once, so that it depends neither on their order nor on `terms`.
+
+    Args:
+        terms: The largest number of encoded tensors in a sum.
+    """
+
+    terms: int
+
+    LIMIT: ClassVar[float] = 2.0**100
+    """The largest absolute value, about 1.3e30."""
+    RESOLUTION: ClassVar[float] = 2.0**-100
+
+    @cached_property
+    def _units(self) -> tuple[float, ...]:
+        """What 1 stands for in each digit, descending; a digit lies in [-2^(bits - 1), 2^(bits - 1)]."""
+        bits = FixedPoint(32, 1.0, self.terms).levels.bit_length()
+        count = math.ceil((math.log2(self.LIMIT / self.RESOLUTION) + 1) / bits)
+        return tuple(self.RESOLUTION * 2.0 ** (bits * place) for place in reversed(range(count)))
+
+    @property
+    def words(self) -> int:
+        """The number of digits of a number."""
+        return len(self._units)
+
+    def encode(self, x: Tensor) -> Tensor:
+        """Return a tensor (k,) as integers (words, k).
+
+        Raises:
+            RunError: If an entry is out of range, or not finite.
+        """
+        largest = float(x.abs().max()) if len(x) else 0.0
+        if not largest <= self.LIMIT:
+            raise RunError(
+                f"a sum over this site's rows is {largest:g}, and statistics are encoded up to {self.LIMIT:.2g}",
+                "look for huge values in the data, or give their column a larger unit",
+            )
+        return _split_digits(x.double(), self._units)
+
+    def decode(self, total: Tensor) -> Tensor:
+        """Return a sum (words, k) of encoded tensors as real numbers (k,), in double precision."""
+        parts = total.double().T * torch.tensor(self._units, dtype=torch.float64)
+        return torch.tensor([math.fsum(digits) for digits in parts.tolist()], dtype=torch.float64)
+
+
+def _split_digits(rest: Tensor, units: Sequence[float]) -> Tensor:
+    """Return the digits (len(units), k) of float64 numbers (k,), given what 1 stands for in each, descending."""
+    digits = []
+    for unit in units:
+        digits.append((rest / unit).round_())
+        rest = rest - digits[-1] * unit  # exact, as units are powers of 2
+    return torch.stack(digits).to(torch.int32)

@@ -132,6 +132,14 @@ class FederationSimulator:
                 coroutine.close()
         raise RunError(f"the program awaits {awaited!r}, which is no call on its server", "no asyncio")
 
+    def end_training(self) -> None:
+        """Cancel the requests that are still open after the program's end, so that another program can be run."""
+        requests = self._requests
+        for client in list(requests.busy):
+            requests.cancel(client)
+        requests.inbox.clear()
+        requests.requests.clear()
+
     def memory(self, client: int) -> Tree:
         """Return a client's state between two rounds; not to be written to."""
         return self._memories.get(client, {})
@@ -229,6 +237,7 @@ class FederationSimulator:
 
     def acknowledge(self, reply: Reply) -> None:
         del self._replies[reply.client, reply.round, reply.kind]
+        self._rounds.acknowledged(reply)
 
     def note(self, name: str, text: str) -> None:
         """Store a text; with secure aggregation, it is part of the next checkpoint."""
@@ -303,10 +312,7 @@ class FederationSimulator:
             " uninterrupted one"
         )
         warnings.warn(QuorateWarning(text), stacklevel=2)
-        for client in list(requests.busy):
-            requests.cancel(client)
-        requests.inbox.clear()
-        requests.requests.clear()
+        self.end_training()
 
     def commit(
         self,

@@ -41,6 +41,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.participants import CONNECTIONS, PARTICIPANT
 from quorate.federated.round_log import RoundLog
+from quorate.federated.statistics import is_of_study, is_query
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import Blob
@@ -167,7 +168,7 @@ class FederationServer(StoredRounds):
         for client, id in store.last_accepted().items():
             clients[client].last_accepted = id
         for each in store.open_requests():
-            if each.kind in SECURE_KINDS:  # the program repeats it
+            if each.kind in SECURE_KINDS or is_of_study(each.kind):  # the program repeats it
                 store.close_requests([each.client], each.round, each.kind, "over")
                 continue
             clients[each.client].request = PendingRequest(each.id, each.round, each.kind, self._started, None)
@@ -300,6 +301,9 @@ class FederationServer(StoredRounds):
     def acknowledge(self, reply: Reply) -> None:
         stored = cast(StoredReply, reply)
         self._store.close_requests([reply.client], reply.round, reply.kind, "over")
+        self._round_log.acknowledged(reply)
+        if is_query(reply.kind):
+            self._store.mark_last(stored)
         self.on_loop(lambda: self.sessions.reply_accepted(stored))
         stored.path.unlink(missing_ok=True)
 

@@ -495,6 +495,10 @@ class ServerStore:
         """Return the id of the last request of each client whose reply was accepted."""
         return self._by_number(self._flushed().execute("SELECT client, id FROM last"))
 
+    def mark_last(self, reply: StoredReply) -> None:
+        """Record a reply that is not kept as its client's last one, so that the client is told of the run's end."""
+        self._flushed().execute("REPLACE INTO last VALUES (?, ?)", (reply.registration, reply.id))
+
     def informed(self) -> set[int]:
         """Return the clients that know of the run's end."""
         return set(self._by_number(self._flushed().execute("SELECT client, NULL FROM told")))

@@ -125,7 +125,8 @@ def _compared(recipe: Recipe) -> dict[str, Any]:
         is_old = task.pop("preprocessing", None) == "0.3" or recipe.old_reading or recipe.old_splits
         if not is_old and task.get("model") == "linear":
             task["preprocessing"] = "auto"
-    return tables | {"task": task}
+    study = recipe.study.model_dump(mode="json", exclude_defaults=True)
+    return tables | {"task": task} | ({"study": study} if study else {})
 
 
 def require_common_scale(task: Task, recipe: Recipe) -> None:

@@ -26,6 +26,7 @@ from quorate.federated import InMemoryReply, Request
 from quorate.federated.client import ClientTask, client_of
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
+from quorate.federated.statistics import STATISTICS, is_query
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
@@ -54,6 +55,7 @@ from quorate.runs.federation.handshake import (
 )
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
+from quorate.runs.federation.study_rows import require_same_rows
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.privacy_ledger import with_own_budget
@@ -265,7 +267,7 @@ async def run_with_task(
     secrets = secrets_of(recipe, home, identity)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
-    clients = client_of(recipe.program, training, exchange, recipe.workers, participants)
+    clients = client_of(recipe.program, training, exchange, recipe.workers, participants, recipe.study)
     clients = gate.admit(recipe, address_openings(clients, recipe, identity.number), identity.number, shard)
 
     folders = list[Path]()
@@ -279,6 +281,8 @@ async def run_with_task(
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         torch.set_num_threads(threads)  # of the thread that processes requests
         with computing():
+            if is_query(request.kind):
+                require_same_rows(folders[-1], clients.build_site(identity.number, shard, memory))
             done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
             if request.kind == VERDICTS:
                 count = done[1].numbers[VERDICTS]
@@ -300,7 +304,7 @@ async def run_with_task(
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
     known, compare = comparison_of(training.task, shard, recipe) if compares else NOT_COMPARED
-    known = known | protection_of(clients) | base_model_of(training.base_model)
+    known = known | protection_of(clients) | base_model_of(training.base_model) | {STATISTICS: 1.0}
     problem = _too_few(samples, recipe) or _not_finite(training, shard)
     facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **columns_of(training.task), **known}
     limits, hashes = request_limits(clients), configuration(recipe)

@@ -10,6 +10,7 @@ from quorate.core.log import log_to_stderr as log_to_stderr
 from quorate.core.messages import Message
 from quorate.core.prng import Rand
 from quorate.federated.client import Client
+from quorate.federated.statistics import is_of_study
 from quorate.privacy.secure_aggregation import KINDS
 from quorate.runs.federation.agreement import configuration as configuration
 from quorate.runs.recipe.recipe import Recipe
@@ -35,6 +36,11 @@ def require_federated(recipe: Recipe) -> None:
 
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return the largest tensors that replies may have, by the kind of request."""
+    of_training = _limit_training_replies(clients)
+    return lambda kind: clients.statistics.describe_reply(kind) if is_of_study(kind) else of_training(kind)
+
+
+def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     if (protected := clients.protected) is not None:
         opening = {} if clients.openings is None else clients.openings.describe(protected)
         return lambda kind: {**protected.reply_like(kind), **(opening if kind == "train" else {})}
@@ -48,6 +54,9 @@ def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return the largest tensors that requests may have, by their kind."""
 
     def limits(kind: str) -> Mapping[str, Message]:
+        clients.require_known(kind)
+        if is_of_study(kind):
+            return clients.statistics.describe_request(kind)
         protected = clients.protected
         if protected is not None and kind in KINDS:
             return protected.request_like(kind)

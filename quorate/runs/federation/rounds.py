@@ -100,7 +100,7 @@ def recorded_rounds(
     assert isinstance(training, Training)
     done = 0 if resumed is None else resumed.step
     with with_budget(exchange, recipe, where, ledger) as charged:
-        clients = client_of(recipe.program, training, charged, run.size)
+        clients = client_of(recipe.program, training, charged, run.size, study=recipe.study)
         log = RoundLog(where, done, commitment_writer(where, recipe.record.commitments, clients, done))
         record = run.recorder(  # the program itself keeps the best model
             range(1),

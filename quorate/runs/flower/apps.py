@@ -31,6 +31,7 @@ from quorate.federated import InMemoryReply, Request
 from quorate.federated.audits import require_data
 from quorate.federated.client import ClientTask, client_of
 from quorate.federated.remote_evaluation import compare
+from quorate.federated.statistics.catalog import trains_model
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_of, require_common_scale
 from quorate.runs.federation.client import secrets_of
@@ -174,6 +175,9 @@ def serve(
             and the run can be resumed.
     """
     require_federated(recipe)
+    if not trains_model(recipe.program.keywords):
+        name = recipe.tables["program"]["name"]
+        raise RunError(f"`{name}` does not run on Flower", "quorate federation serve RECIPE")
     torch.set_num_threads(1)
     recipe = run_folder.as_begun(recipe, where)
     require_library(recipe)

@@ -1,0 +1,24 @@
+"""Carries the queries of `quorate.statistics` between a federation's server and its sites.
+
+`catalog.build_statistics` lists what a recipe allows the server to ask. `rounds.StatisticsRounds` is the server's half,
+and `site.SiteStatistics` that of a client. This file names the kinds of their requests.
+"""
+
+from __future__ import annotations
+
+QUERY = "query:"
+"""The prefix of the kinds of requests that ask for a statistic."""
+MASKS = "masks:"
+"""The prefix of the kinds of requests by which sites agree on the masks of a sum, and remove them."""
+STATISTICS = "statistics"
+"""A fact about a real client: it knows these requests. Clients of version 0.3 don't."""
+
+
+def is_query(kind: str) -> bool:
+    """Return whether a kind of request asks for a statistic."""
+    return kind.startswith(QUERY)
+
+
+def is_of_study(kind: str) -> bool:
+    """Return whether a kind of request asks for a statistic, or serves the masks of one."""
+    return kind.startswith((QUERY, MASKS))

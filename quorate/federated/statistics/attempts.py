@@ -1,0 +1,205 @@
+"""One attempt at a query: sites agree on masks, answer, and reveal the sum, unless a single one of them is missing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Literal, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from quorate.core.messages import Message
+from quorate.federated import ClientFailure, Reply, Request, Server
+from quorate.federated.member_cards import MemberCards
+from quorate.federated.statistics import MASKS, is_of_study, is_query
+from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, OWN, REASONS, SITES, WITHHELD, Format, Sums
+from quorate.privacy.secure_aggregation import (
+    KINDS,
+    MEMBERS,
+    InvalidUploads,
+    NotRecoverable,
+    Replies,
+    Steps,
+    Upload,
+    Words,
+)
+
+T = TypeVar("T")
+_NEXT_ROUND = "study round"  # the name of the server's note
+
+
+class Missing(NamedTuple):
+    """Why a site is missing from an attempt.
+
+    Args:
+        cause: "absent": it may come back; "withheld": it will not answer; "error": its computation has failed, or its
+            reply is invalid; "refusal": it has not helped with the masks.
+        why: The reason, as a clause about the site.
+    """
+
+    cause: Literal["absent", "withheld", "error", "refusal"]
+    why: str
+
+
+class Incomplete(Exception):
+    """An attempt lacks some sites, and has no sum."""
+
+    def __init__(self, missing: Mapping[int, Missing]) -> None:
+        super().__init__(missing)
+        self.missing = dict(missing)
+
+
+class Attempts:
+    """Carries out attempts. Each has a round number of its own, as a site masks only one message in a round.
+
+    Args:
+        patience: The seconds that sites have for a reply.
+        first_round: The smallest round number.
+    """
+
+    def __init__(self, server: Server, sums: Sums, patience: float, first_round: int) -> None:
+        self._server, self._sums, self._patience, self._first_round = server, sums, patience, first_round
+        self._cards, self._round = MemberCards(server), first_round
+
+    async def find_present(self) -> Sequence[int]:
+        """Return the clients that can be asked now, after settling the late replies to other requests."""
+        while (reply := await self._server.reply(self._server.now())) is not None:
+            self._discard(reply)
+        return self._server.present()
+
+    def skip(self, rounds: int) -> int:
+        """Reserve so many round numbers, and return the first."""
+        first = max(self._first_round, int(self._server.noted(_NEXT_ROUND) or 0))
+        self._server.note(_NEXT_ROUND, str(first + rounds))
+        return first
+
+    async def run(
+        self,
+        format: Format,
+        arguments: Mapping[str, Message],
+        sites: Sequence[int],
+        may_leave: bool,
+        on_complete: Callable[[], None],
+    ) -> tuple[Tensor, dict[int, Tensor]]:
+        """Return the sum (k,) of the sites' answers, NaN if they are too few, and each site's own numbers (m,).
+
+        Args:
+            may_leave: Whether a site without rows for the statistic withholds its answer.
+            on_complete: Is called when all sites have answered, before their sum is revealed.
+
+        Raises:
+            Incomplete: If a site is missing.
+        """
+        self._round, protocol, size = self.skip(1), self._sums.protocol, self._sums.size
+        has_sum = len(sites) >= self._sums.least and format.summed_count > 0
+        if has_sum and protocol is not None:
+            await self._follow(self._cards.introduce(), sites)
+            able, _ = await self._follow(protocol.prepare(self._round, sites, size), sites)
+            _require_none({site: Missing("error", "its shares are invalid") for site in sites if site not in able})
+        numbers = {SITES: float(len(sites) if has_sum else 0), MAY_LEAVE: float(may_leave)}
+        replies, missing = await self._exchange(
+            format.kind, dict.fromkeys(sites, arguments), numbers, format.describe_reply(has_sum)
+        )
+        own = {site: reply.get(OWN, (torch.empty(0, dtype=torch.float64),))[0] for site, reply in replies.items()}
+        infinite = [site for site, each in own.items() if each.isinf().any()]
+        _require_none(missing | dict.fromkeys(infinite, Missing("error", "its own numbers are infinite")))
+        on_complete()
+        if not has_sum:
+            return torch.full((format.summed_count,), math.nan, dtype=torch.float64), own
+        total = format.decode(await self._add_up(replies, format.words), len(sites))
+        if total is None:
+            raise Incomplete(dict.fromkeys(sites, Missing("error", "the part of one of the sites spoils their sum")))
+        return total, own
+
+    async def _add_up(self, replies: Replies, words: Words) -> Words:
+        protocol, sites = self._sums.protocol, sorted(replies)
+        if protocol is None:
+            return (torch.stack([replies[site][CLEAR][0] for site in sites]).sum(dim=0),)
+        uploads = [Upload(site, self._round, 1, partial(replies[site].__getitem__, MASKED)) for site in sites]
+        return await self._follow(protocol.recover(uploads, words, self._sums.size), sites)
+
+    async def _follow(self, steps: Steps[T], sites: Sequence[int]) -> T:
+        """Carry out the requests of a protocol to its end."""
+        replies: Replies | None = None
+        try:
+            while True:
+                phase = steps.send(replies)  # type: ignore[arg-type]
+                like = self._sums.describe_reply(phase.kind)
+                replies, missing = await self._exchange(f"{MASKS}{phase.kind}", phase.requests, {}, like)
+                _require_none({} if phase.kind == MEMBERS else missing)  # cards also go to clients that are no sites
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        except InvalidUploads as error:
+            raise Incomplete({site: Missing("error", why) for site, why in error.why.items()}) from error
+        except NotRecoverable as error:
+            raise Incomplete(dict.fromkeys(sites, Missing("error", error.problem))) from error
+
+    async def _exchange(
+        self,
+        kind: str,
+        requests: Mapping[int, Mapping[str, Message]],
+        numbers: Mapping[str, float],
+        like: Mapping[str, Message],
+    ) -> tuple[Replies, dict[int, Missing]]:
+        """Send requests; return the tensors of the replies that arrive in time, and why the others are missing."""
+        server, round = self._server, self._round
+        shared: dict[int, list[int]] = {}
+        for site in sorted(requests):
+            shared.setdefault(id(requests[site]), []).append(site)
+        for sites in shared.values():
+            server.ask(sites, Request(round, requests[sites[0]], numbers, kind))
+        pending, until = set(requests), server.now() + self._patience
+        replies, missing = dict[int, Mapping[str, Message]](), dict[int, Missing]()
+        while pending and (reply := await server.reply(until)) is not None:
+            if reply.client not in pending or reply.round != round or _kind_of(reply) not in (None, kind):
+                self._discard(reply)
+                continue
+            pending.remove(reply.client)
+            if isinstance(reply, ClientFailure):
+                missing[reply.client] = _explain(reply, kind)
+                continue
+            found = _read(reply, like)
+            server.acknowledge(reply)
+            if isinstance(found, Missing):
+                missing[reply.client] = found
+            else:
+                replies[reply.client] = found
+        server.release(sorted(pending), round)
+        return replies, missing | dict.fromkeys(pending, Missing("absent", "it has not replied in time"))
+
+    def _discard(self, reply: Reply | ClientFailure) -> None:
+        if isinstance(reply, ClientFailure):
+            return
+        if reply.kind in KINDS or is_of_study(reply.kind):
+            self._server.acknowledge(reply)
+        else:
+            self._server.refuse(reply, "it arrived after the training")
+
+
+def _kind_of(reply: Reply | ClientFailure) -> str | None:
+    return None if isinstance(reply, ClientFailure) else reply.kind
+
+
+def _explain(failure: ClientFailure, kind: str) -> Missing:
+    if failure.sent_nothing and not is_query(kind):
+        return Missing("refusal", failure.why)
+    return Missing("error" if failure.sent_nothing or failure.malicious else "absent", failure.why)
+
+
+def _read(reply: Reply, like: Mapping[str, Message]) -> Mapping[str, Message] | Missing:
+    """Return copies of a reply's tensors, whose shapes the engine has checked; or why it lacks them."""
+    if WITHHELD in reply.numbers:
+        reasons = {float(code): text for code, text in REASONS.items()}
+        return Missing("withheld", reasons.get(reply.numbers[WITHHELD], "its rules withhold the answer"))
+    try:
+        return {name: tuple(part.clone() for part in reply.message(name)) for name in like}
+    except KeyError:
+        return Missing("error", "its reply is incomplete")
+
+
+def _require_none(missing: Mapping[int, Missing]) -> None:
+    if missing:
+        raise Incomplete(missing)

@@ -1,0 +1,33 @@
+"""The statistics that a recipe allows its server to ask for. Server and sites build the same list."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from quorate.core.settings import StudySettings
+from quorate.federated.statistics.records import find_schema
+from quorate.statistics import Statistic
+from quorate.training.training import Training
+
+
+def build_statistics(
+    training: Training, study: StudySettings, program: Mapping[str, Any], size: int
+) -> list[Statistic]:
+    """Return all statistics of a recipe. They must not depend on rows, of which the server may have none.
+
+    Args:
+        training: The task's model and schema.
+        study: The recipe's [study].
+        program: The settings of the recipe's program by name, with their defaults; see `trains_model`.
+        size: The number of sites.
+    """
+    schema, found = find_schema(training), list[Statistic]()
+    if schema is None:
+        return found
+    return found
+
+
+def trains_model(program: Mapping[str, Any]) -> bool:
+    """Return whether the clients of a federated program with these settings train; if not, they only answer queries."""
+    return "optimizer" in program

@@ -1,0 +1,39 @@
+"""The answers to a study's queries among the server's notes, which survive a crash."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.federated import Server
+from quorate.federated.statistics.messages import Format, split_arrays
+from quorate.statistics import Answers
+
+
+def save_answers(server: Server, digest: str, total: Tensor, own: Mapping[int, Tensor]) -> None:
+    """Store the sum (k,) and each site's own numbers (m,) under the hash of their query."""
+    by_site = {str(site): _encode(numbers) for site, numbers in sorted(own.items())}
+    server.note(f"answers {digest}", json.dumps({"total": _encode(total), "by_site": by_site}))
+
+
+def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
+    """Return the answers to the query with a hash; None if it has not been answered."""
+    text = server.noted(f"answers {digest}")
+    if text is None:
+        return None
+    noted, statistic = json.loads(text), format.statistic
+    by_site = {int(site): split_arrays(_decode(each), statistic.own_shapes) for site, each in noted["by_site"].items()}
+    return Answers(split_arrays(_decode(noted["total"]), statistic.summed_shapes), by_site)
+
+
+def _encode(numbers: Tensor) -> str:
+    return b64encode(numbers.numpy().astype("<f8").tobytes()).decode()
+
+
+def _decode(text: str) -> Tensor:
+    return torch.from_numpy(np.frombuffer(b64decode(text), dtype="<f8").astype(np.float64))

@@ -1,0 +1,77 @@
+"""Pairwise masks for the sums of a study, all of which must have the same sites.
+
+A secret is recovered only from the shares of all its holders, so that no sum can be revealed without one of its sites.
+Each site remembers the sites of its first sum, and helps with no sum of others. So a server can't repeat a query
+without one site and subtract the sums, even if it lies about who has dropped out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from quorate.core.messages import Message
+from quorate.privacy.secure_aggregation import Participant, Refused, Vault, Words
+from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
+from quorate.privacy.secure_aggregation.pairwise import Pairwise
+
+NEIGHBORS = 16
+"""The largest number of sites with which one shares masks. All of them would have to help the server to read its part."""
+_SITES = "pairwise sites"
+
+
+@dataclass(frozen=True)
+class CompleteSums(Pairwise):
+    """Pairwise masks that can be removed only from the sum of all sites."""
+
+    def _numbers(self, selected: int) -> tuple[int, int]:
+        holders = min(selected, NEIGHBORS + 1)
+        return holders, holders
+
+    def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
+        """Mask words in place."""
+        return super().protect(words, announcement, _with_own_vault(own))
+
+    def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
+        """Carry out a site's part of a phase.
+
+        Raises:
+            Refused: If the sum lacks a site, or has other sites than an earlier one.
+        """
+        own = _with_own_vault(own)
+        if kind != "survivors":
+            return super().reply(kind, request, words, own)
+        stages, earlier = request["stages"][0].numpy().tobytes(), own.vault.read(_SITES)
+        if not set(stages) <= {ABSENT, SURVIVED} or earlier not in (None, stages):
+            raise Refused(
+                "the server asks for a sum without some sites of the study, or with others: the difference of two sums"
+                " would reveal their parts"
+            )
+        signed = super().reply(kind, request, words, own)
+        if earlier is None:
+            own.vault.write(_SITES, stages)
+        return signed
+
+
+@dataclass(frozen=True)
+class _StudyVault:
+    """Keeps a study's masks apart from those of a training, whose requests reveal the secrets of drop-outs."""
+
+    vault: Vault
+
+    def read(self, name: str) -> bytes | None:
+        return self.vault.read(_rename(name))
+
+    def write(self, name: str, content: bytes) -> None:
+        self.vault.write(_rename(name), content)
+
+    def delete(self, name: str) -> None:
+        self.vault.delete(_rename(name))
+
+
+def _rename(name: str) -> str:
+    return f"study {name}" if name.startswith("pairwise") else name  # the members' public keys are shared
+
+
+def _with_own_vault(own: Participant) -> Participant:
+    return replace(own, vault=_StudyVault(own.vault))

@@ -1,0 +1,35 @@
+"""A real client answers all queries of a run from the same rows, also after it has been started again."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+
+from quorate.core.errors import Forbidden
+from quorate.core.files import write_atomically
+from quorate.statistics import Site
+
+_FILE = "rows.sha256"
+
+
+def require_same_rows(folder: Path, site: Site) -> None:
+    """Remember a hash of a site's records in the folder of its state in a run, or compare them with it.
+
+    Raises:
+        Forbidden: If they have changed since the first query.
+    """
+    digest, path = hashlib.sha256(), folder / _FILE
+    for records in (site.train, site.test):
+        for each in (records.values, records.target, records.time):
+            digest.update(f"{each.shape}".encode() + np.ascontiguousarray(each).tobytes())
+    if not path.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, digest.hexdigest().encode())
+    elif path.read_bytes() != digest.hexdigest().encode():
+        raise Forbidden(
+            "this client's rows have changed since it has answered the study's first query: the results would mix both"
+            " versions, and their difference would reveal the change",
+            "restore the files, or let the operator begin a new run",
+        )
