@@ -112,7 +112,7 @@ class Client:
         rounds: The recipe's number of rounds, which limits the uploads of encrypted proofs.
         program: The settings of the recipe's program by name, which decide its statistics; None: there are none.
         study: The recipe's [study].
-        disclosure: The limits of a site's own rules on its statistics; None: it has no rules.
+        disclosure: Returns the limits of a site's own rules on its statistics; the recipe's `min_cell` holds as well.
         on_contribution: Is called with each answer to a query, before it is encoded.
     """
 
@@ -132,7 +132,7 @@ class Client:
     rounds: int = 0
     program: Mapping[str, Any] | None = None
     study: StudySettings = field(default_factory=StudySettings)
-    disclosure: Disclosure | None = None
+    disclosure: Callable[[], Disclosure] = lambda: Disclosure(min_cell=1)
     on_contribution: OnContribution = lambda statistic, contribution: None
 
     @property
@@ -159,7 +159,7 @@ class Client:
             memory: The client's memory, with its personal model.
         """
         assert self.schema is not None
-        own = self.disclosure or Disclosure(min_cell=1)
+        own = self.disclosure()
         disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell))
         trained_on, tested = self._trained_on(client, shard), self.evaluator.own(client, shard)
         personal = partial(self.personal, memory=memory)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.privacy.fixed_point import FixedPoint, MultiplePrecision
+from quorate.privacy.fixed_point import FixedPoint, MultiplePrecision, WideFixedPoint
 from tests.tiny import randn
 
 
@@ -61,3 +63,19 @@ def test_numbers_of_any_scale_are_summed_at_once(terms, seed, weight):
 def test_a_running_statistic_that_is_not_finite_is_refused(value):
     with pytest.raises(RunError, match="a running statistic of the model, such as a variance, changes by"):
         MultiplePrecision(10).encode(torch.tensor([0.0, value]))
+
+
+@pytest.mark.parametrize("terms", [1, 4, 1000])
+def test_wide_sums_are_correctly_rounded_and_do_not_overflow(terms):
+    encoding, scales = WideFixedPoint(terms), 10.0 ** torch.arange(-12, 30, 3, dtype=torch.float64)
+    parts = randn(terms, len(scales), seed=terms).double() / 3 * scales
+    parts[:, -1], parts[:, -2] = encoding.LIMIT, -encoding.LIMIT
+    total = encoding.encode(parts.view(-1)).view(encoding.words, terms, -1).sum(dim=1).to(torch.int32)
+    expected = torch.tensor([math.fsum(each) for each in parts.T.tolist()], dtype=torch.float64)
+    torch.testing.assert_close(encoding.decode(total), expected, rtol=0, atol=terms * encoding.RESOLUTION)
+
+
+@pytest.mark.parametrize("value", [2e30, math.nan, -math.inf])
+def test_wide_numbers_out_of_range_are_refused(value):
+    with pytest.raises(RunError, match=r"statistics are encoded up to 1.3e\+30"):
+        WideFixedPoint(4).encode(torch.tensor([1.0, value], dtype=torch.float64))

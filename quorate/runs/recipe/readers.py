@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from quorate.core.settings import StudySettings
 from quorate.federated.private_updates import privacy_of
+from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.recipe.recipe import Recipe
 
 _UPDATE = "each client's update, from which training samples may be reconstructed, its loss and number of samples"
@@ -11,6 +13,7 @@ _OF_DP_SGD = "each client's update, with noise that hides single examples, and i
 _SHARED = "the training data, which each client has, and the model"
 _TRAFFIC = "addresses, times and sizes of messages: connections use TLS"
 MEASURES = "; after the training, how well the model fits each client's data (`clients = 0` in [comparison]: not)"
+_OF_SITE = "figures about each site alone, without small counts"
 _WITH_AUDITOR = "the data and updates of its clients, and so the sum of the other clients' updates"
 _WITH_NEIGHBORS = f"{_WITH_AUDITOR}; each of its clients also counts as a neighbour that colludes"
 _MODEL = "the global model; two successive ones differ by the sum of the updates"
@@ -26,6 +29,8 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         return {}
     if recipe.plan(clients).replicated_data:
         return {"server, and all clients": _SHARED, "network": _TRAFFIC}
+    if not trains_model(recipe.program.keywords):
+        return _read_statistics(recipe, clients) | {"other clients": "each query, with its coefficients", "network": _TRAFFIC}
     privacy = privacy_of(recipe.exchange)
     model, noise = _MODEL, recipe.privacy.noise if recipe.privacy.noise_multiplier else None
     if privacy is not None and privacy.protocol is not None:
@@ -46,4 +51,26 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         found = {"server, and its operators": (update or _UPDATE) + measures}
     if noise is not None:
         model = "the global model, with noise: epsilon limits what it says about a client"
+    if _has_statistics(recipe):
+        server = next(who for who in found if who.startswith("server"))
+        found[server] += f"; as statistics, {_read_statistics(recipe, clients)['server']}"
     return found | {"other clients": model, "network": _TRAFFIC}
+
+
+def _has_statistics(recipe: Recipe) -> bool:
+    """Return whether the server may ask for statistics after a training."""
+    has_noise = recipe.privacy.noise_multiplier > 0 or recipe.privacy.example_noise_multiplier > 0
+    return not has_noise and (recipe.compares_clients or recipe.study != StudySettings())
+
+
+def _read_statistics(recipe: Recipe, clients: int) -> dict[str, str]:
+    """Return what the server learns from the statistics of a study, by itself and with the help of sites."""
+    if not recipe.privacy.secure_aggregation:
+        return {"server": f"each site's own sums over its rows, without noise, and {_OF_SITE}"}
+    from quorate.privacy.secure_aggregation._complete_sums import NEIGHBORS  # needs `cryptography`
+
+    server = f"sums over the rows of all sites, by pairwise masks and without noise, and {_OF_SITE}"
+    if recipe.program.keywords.get("site_effects") or recipe.study.leave_one_site_out:
+        server += "; with `site_effects` or `leave_one_site_out`, it can derive a site's own sums"
+    helpers = "all other sites" if clients <= NEIGHBORS + 1 else f"a site's {NEIGHBORS} neighbours"
+    return {"server": server, f"{helpers} with the server": "a site's own sums"}

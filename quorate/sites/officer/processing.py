@@ -14,13 +14,13 @@ from quorate.core.files import parsed_toml
 from quorate.core.jsonl import read_lines
 from quorate.core.settings import PrivacySettings, checked
 from quorate.sites.site.exit_gate import SECURE_AGGREGATION
-from quorate.sites.site.site import Site, Training
+from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
 
 AUDIT = "audit"
 """Folder in that of a run, in which `quorate audit` leaves what it has measured for the report."""
 _PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
-_WITHOUT_DATA = ("keys", "shares", "survivors", "members")  # kinds of messages that don't depend on a site's data
+_WITHOUT_DATA = ("keys", "shares", "survivors", "members", MASKS)  # kinds of messages that don't depend on the data
 _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit
 
 
@@ -107,6 +107,12 @@ class Processing:
     def updates(self) -> list[Mapping[str, Any]]:
         """The updates of the model that have left the site."""
         return [each for each in self.messages if each.get("kind") == "train"]
+
+    @property
+    def statistics(self) -> list[Mapping[str, Any]]:
+        """The answers to queries for statistics that have left the site."""
+        answers = [each for each in self.messages if each.get("kind") == STATISTICS]
+        return [each for each in answers if not each.get("numbers", {}).get("withheld")]
 
     @property
     def is_recorded(self) -> bool:

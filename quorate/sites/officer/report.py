@@ -62,14 +62,15 @@ def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
     text = io.StringIO()
     file = csv.writer(text, lineterminator="\n")
     recorded = any("protection" in each for found in chosen for each in found.messages)  # not by version 0.3
-    file.writerow(
-        ["time", "training", "round", "kind", "bytes", "sha256", "numbers", *["people", "protection"] * recorded]
-    )
+    described = any("content" in each for found in chosen for each in found.messages)
+    more = ["people", "protection"] * recorded + ["content"] * described
+    file.writerow(["time", "training", "round", "kind", "bytes", "sha256", "numbers", *more])
     for found in chosen:
         for each in found.messages:
             if year is None or is_of(each, year):
                 facts = (str(each.get(key, "")) for key in ("round", "kind", "bytes", "sha256"))
                 numbers = " ".join(f"{name}={value}" for name, value in each.get("numbers", {}).items())
                 gate = [str(each.get("people") or ""), ", ".join(each.get("protection", ()))] * recorded
+                gate += [str(each.get("content", ""))] * described
                 file.writerow(map(as_text, (str(each.get("time", "")), found.training.name, *facts, numbers, *gate)))
     return text.getvalue()

@@ -16,7 +16,7 @@ from quorate.sites.officer.processing import Processing, bytes_of, unrecorded_ru
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site.account import Entry, compute_spent
 from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Site
+from quorate.sites.site.site import MASKS, STATISTICS, Site
 
 _SAID = {
     "organisation": "Responsible organisation (controller)",
@@ -39,7 +39,7 @@ _KINDS = {
     "counts": "Counts: how many rows have which values, so that all sites read their columns alike",
     "evaluate": "Quality: how well the model fits this site's data",
     "alone": "Comparison: how well a model fits that this site has trained alone",
-    **dict.fromkeys(("keys", "shares", "survivors", "sum", "members"), _KEYS),
+    **dict.fromkeys(("keys", "shares", "survivors", "sum", "members", MASKS), _KEYS),
     "verdicts": "Verdicts: whether the encrypted updates of sites have passed their checks",
 }
 _NUMBERS = {
@@ -190,6 +190,8 @@ def kinds(messages: Sequence[Mapping[str, Any]]) -> str:
 def kind_of(message: Mapping[str, Any]) -> str:
     """Return what a message contains: a name, a colon, and its meaning."""
     kind = str(message.get("kind", ""))
+    if kind == STATISTICS:
+        return f"Statistics: {message.get('content', 'not recorded')}"
     return _KINDS.get(kind, f"Others: {kind}")
 
 

@@ -142,7 +142,8 @@ def _protection(subject: Subject, found: Processing) -> str:
     decided = training.approver or "the site's rules"
     rows = [
         ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
-        *_of_updates(found, subject.compute_epsilon(training.id)),
+        *(_of_updates(found, subject.compute_epsilon(training.id)) if found.updates or not found.statistics else ()),
+        *_of_statistics(found),
         ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
         ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
     ]
@@ -190,6 +191,22 @@ def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str,
         noisy.append(f"Epsilon is at most {epsilon:.3g}: {strength(epsilon).partition(';')[0]}.")
         noisy.append(_name_unit(found, bool(privacy.example_noise_multiplier)))
     yield "Differential privacy", " ".join(noisy) or "No. Nothing limits what the model may reveal about a single row."
+
+
+def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
+    """Yield what has protected the site's statistics, if it has sent any."""
+    if not found.statistics:
+        return
+    if found.privacy is not None and found.privacy.secure_aggregation:
+        sums = (
+            f"Sums were masked (secure aggregation): the server can read only the total of at least"
+            f" {found.privacy.min_clients} sites, which are the same in all sums."
+        )
+    else:
+        sums = "The server could read this site's own sums."
+    own = "Figures about this site alone leave out small counts. “What left this site” says what the server reads."
+    yield "Statistics", f"{sums} {own}"
+    yield "Noise on statistics", "No. They are exact, and a server that chooses its questions may learn about a row."
 
 
 def _name_unit(found: Processing, of_examples: bool) -> str:
@@ -250,6 +267,7 @@ def _remains(found: Processing) -> str:
         ("At the server", f"the model, and its earlier versions (folder runs/{found.training.name} of its queue)"),
         ("At the other sites", "the model"),
     ]
+    rows += [("Statistics", "in that folder at the server: all that the server has read")] if found.statistics else []
     note = "Nothing deletes these by itself. The entry “how long what is kept” has to be carried out by people."
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 

@@ -21,7 +21,7 @@ from quorate.sites.pages.server import Page, required
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.rules_in_words import sentences
-from quorate.sites.site.site import HAS_SENT, Site, Training
+from quorate.sites.site.site import HAS_SENT, MASKS, STATISTICS, Site, Training
 
 _TRAININGS, _REPLIES, _EVENTS = 50, 50, 15  # that are shown
 _NEARLY = 0.9  # of a limit of epsilon
@@ -36,6 +36,7 @@ KINDS = {
     "survivors": "consent to the list of sites, for secure aggregation",
     "verdicts": "whether the encrypted updates of sites have passed their checks",
     "sum": "what opens the sum of all updates, and no single one",
+    MASKS: "keys and their shares, for the secure sum of statistics",
 }
 """What replies contain, by their kind."""
 
@@ -96,7 +97,7 @@ class _View:
         """Add a reply to the totals of its training."""
         total = self.totals.setdefault(line["training"], Sent())
         total.replies, total.bytes, total.last = total.replies + 1, total.bytes + line["bytes"], line["time"]
-        if line["kind"] == "train":
+        if line["kind"] in ("train", STATISTICS):
             total.round = line["round"] + 1
 
     def show(self) -> tuple[str, Markup]:

@@ -27,6 +27,7 @@ from quorate.sites.site.place import Place
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Spent, Training
+from quorate.sites.site.study_rules import require_allowed
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
@@ -154,19 +155,22 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
     Raises:
         QuorateError: if it can't be loaded, or breaks rules.
     """
-    usage = None
+    usage = clients = None
+    number = ClientIdentity.load(place.bundle).number
     if not is_settled(recipe):
         usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
     try:
         loaded = training_of(recipe, place.data)
         loaded.task.train.require_all()
-        clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers)
-        usage = measure_usage(gate, clients, ClientIdentity.load(place.bundle).number, loaded.shards[0])
+        clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
+        usage = measure_usage(gate, clients, number, loaded.shards[0])
     except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone
         if usage is None or isinstance(error, DataRefused):
             raise
     record_data(training, rules, gate, usage)
     _refuse(list(violations.of_data(usage.people, training.people, rules)))
+    if clients is not None and is_settled(recipe):  # before, the terms of a regression are not known
+        require_allowed(clients, number, clients.training.shards[0], rules)
     if recipe.privacy.example_noise_multiplier:
         _check_budget(place, rules, training, recipe, usage)
     if gate.unknown:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date
+from functools import cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,17 +24,21 @@ from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
 from quorate.federated.protected_updates import OPENING
 from quorate.federated.remote_evaluation import WITHHELD
+from quorate.federated.statistics import MASKS, is_query
+from quorate.federated.statistics.messages import CLEAR, MASKED, OWN, REASONS, SITES, Reason, hash_query
+from quorate.federated.statistics.site import withhold
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site import costs, violations
+from quorate.sites.site import costs, study_rules, violations
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.usage import Usage, drop_personal_categories, measure_rows, measure_usage
+from quorate.statistics import Contribution, Disclosure, Statistic
 from quorate.tasks import Data
 from quorate.tasks.data_gate import DataGate
 
@@ -47,6 +53,7 @@ OPENED = "an opening that only this site's auditor can read"
 """What a masked update carries besides, if the training has audits."""
 ENCRYPTED_ROWS = "encryption of the rows that it holds"
 """The protection of an upload of encrypted proofs that holds the site's rows."""
+_NO_ANSWER = "no answer, only the reason why this site withholds it"
 
 
 @dataclass(frozen=True)
@@ -56,10 +63,12 @@ class Passage:
     Args:
         people: The number of people that its content rests on; None if it does not depend on the data.
         protection: What protects it.
+        content: What an answer to a query for a statistic holds, as a noun phrase; "" for other messages.
     """
 
     people: int | None = None
     protection: tuple[str, ...] = ()
+    content: str = ""
 
 
 class SiteGate(ExitGate):
@@ -72,6 +81,7 @@ class SiteGate(ExitGate):
         log: Is called with each line for the site's own log.
         admitted: Is called when the training's task is loaded and may connect.
         sends_columns: Is called with the description of the site's columns before it is sent.
+        queries: The file in which the answered queries for statistics are counted; None: they are counted in memory.
     """
 
     def __init__(
@@ -84,6 +94,7 @@ class SiteGate(ExitGate):
         log: Callable[[str], None],
         admitted: Callable[[Usage], None] = lambda usage: None,
         sends_columns: Callable[[Sequence[SharedColumn]], None] = lambda shared: None,
+        queries: Path | None = None,
     ) -> None:
         self._rules, self._recipe, self._training, self._account, self._data = rules, recipe, training, account, data
         self._log, self._admitted, self._sends_columns = log, admitted, sends_columns
@@ -95,6 +106,10 @@ class SiteGate(ExitGate):
         self._usage = self._rows
         self._counts_are_paid: bool | None = None  # None: the training's own task is loaded
         self._no_measures = ""  # why measures of a model's quality stay at the site
+        self._queries = study_rules.AnsweredQueries(queries)
+        self._computed = list[tuple[Statistic, Contribution]]()  # the answer in preparation
+        self._bound: Callable[[], study_rules.PeopleBound] = lambda: study_rules.PeopleBound((0,))
+        self._logged = set[str]()  # lines on statistics
 
     def note_noise(self, charges: Sequence[Charge]) -> None:
         self._noise += charges
@@ -130,9 +145,20 @@ class SiteGate(ExitGate):
             return clients
         self._usage, self._counts_are_paid = measure_usage(self._data, clients, number, shard), None
         self._require_people(self._usage.people, "its training data have")
+        if separating := next(violations.of_study(recipe, rules), ""):
+            raise RuleBroken(separating)
+        study_rules.require_allowed(clients, number, shard, rules)
         self._admitted(self._usage)
+        self._bound = cache(partial(study_rules.bound_people, clients, number, shard))
+        clients = replace(clients, disclosure=self._find_disclosure, on_contribution=self._note_contribution)
         self._clients = clients = self._withhold_measures(clients, number, shard)
         return clients
+
+    def _find_disclosure(self) -> Disclosure:
+        return Disclosure(self._rules.min_cell, self._bound().count_groups(self._rules.min_people))
+
+    def _note_contribution(self, statistic: Statistic, contribution: Contribution) -> None:
+        self._computed.append((statistic, contribution))
 
     def _withhold_measures(self, clients: Client, number: int, shard: Tensor) -> Client:
         """Return a client function that sends no measure which the rules forbid, not even within a secure sum."""
@@ -171,12 +197,68 @@ class SiteGate(ExitGate):
 
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         kind = task.request.kind
-        if kind in KINDS:  # keys and shares, by which others complete a sum
+        if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
             self.last = Passage()
             return compute(task)
         if self._rules.until is not None and date.today() > self._rules.until:
             raise RuleBroken(violations.describe_expiry(self._rules))
+        if is_query(kind):
+            return self._release_statistic(task, compute)
         return self._release_update(task, compute) if kind == "train" else self._release_measure(task, compute)
+
+    def _release_statistic(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Return the answer to a query, or else a reply that only names the rule that withholds it."""
+        if self._rules.limits_epsilon:  # even an error would depend on the data
+            return self._withhold(task, Reason.EPSILON)
+        self._computed.clear()
+        memory, reply = compute(task)
+        if not self._computed:  # the client itself has withheld it
+            return self._withhold(task, Reason(int(reply.numbers[WITHHELD])))
+        statistic, contribution = self._computed.pop()
+        if (reason := self._find_objection(task, reply, statistic, contribution)) is not None:
+            return self._withhold(task, reason)
+        self.last = self._describe_answer(reply, statistic, contribution)
+        self._log_once(f"sends statistics: {self.last.content}")
+        return memory, reply
+
+    def _withhold(self, task: ClientTask, reason: Reason) -> tuple[Tree, InMemoryReply]:
+        self.last = Passage(content=_NO_ANSWER)
+        self._log_once(Problem(f"this site withholds statistics: {REASONS[reason]}"))
+        return task.memory, withhold(task.client, task.request, reason)
+
+    def _log_once(self, line: str) -> None:
+        if line not in self._logged:
+            self._logged.add(line)
+            self._log(line)
+
+    def _find_objection(
+        self, task: ClientTask, reply: InMemoryReply, statistic: Statistic, contribution: Contribution
+    ) -> Reason | None:
+        """Return why an answer must not leave; if it may, count its query."""
+        assert self._clients is not None
+        rules, request, is_clear = self._rules, task.request, CLEAR in reply.messages
+        if is_clear and rules.secure_aggregation:
+            raise RuleBroken(violations.UNPROTECTED)
+        if 0 < contribution.people < self._find_disclosure().min_people:
+            return Reason.MIN_PEOPLE
+        if is_clear and not request.numbers[SITES] >= rules.min_sites:  # masks enforce this themselves
+            return Reason.MIN_SITES
+        if is_clear or (MASKED in reply.messages and statistic.separates_sites):
+            if not rules.site_sums:
+                return Reason.SITE_SUMS
+            if study_rules.has_few_rows(self._clients, task.client, task.shard):
+                return Reason.ROWS_PER_TERM
+        return None if self._queries.add(statistic, hash_query(request.kind, request.tensors)) else Reason.MAX_QUERIES
+
+    def _describe_answer(self, reply: InMemoryReply, statistic: Statistic, contribution: Contribution) -> Passage:
+        is_masked, read = MASKED in reply.messages, list[str]()
+        if is_masked:
+            read += ["the sum of all sites" + (", from which this site's part follows" * statistic.separates_sites)]
+        read += ["this site's own sums"] if CLEAR in reply.messages else []
+        read += ["figures about this site alone"] if OWN in reply.messages else []
+        content = f"{statistic.description} (the server reads {' and '.join(read) or 'nothing'})"
+        people = self._bound().count_people(contribution.people)
+        return Passage(people or None, (SECURE_AGGREGATION,) if is_masked else (), content)
 
     def _release_update(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         assert self._clients is not None

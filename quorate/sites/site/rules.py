@@ -78,6 +78,9 @@ class Rules(BaseModel):
         person: the column that tells people apart.
         min_sites: sites whose updates are added up before anybody can read the sum, at least; without secure
             aggregation, of a round.
+        min_cell: the smallest count, other than 0, that statistics about this site alone may show.
+        site_sums: whether the server may read or derive this site's own sums of statistics, whatever `min_cell` is, as
+            it can with `site_effects`, with `leave_one_site_out`, and without secure aggregation.
         secure_aggregation: whether the server must not be able to read this site's updates.
         auditors: public keys of the auditors that may read this site's masked updates, and tell the server whether they
             follow from its data; (): none.
@@ -112,6 +115,8 @@ class Rules(BaseModel):
     min_people: int = Field(default=LEAST_PEOPLE, ge=LEAST_PEOPLE)
     person: str = ""
     min_sites: int = Field(default=3, ge=2)
+    min_cell: int = Field(default=5, ge=1)
+    site_sums: bool = False
     secure_aggregation: bool = True
     auditors: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] = ()
     encrypted_rows: bool = False

@@ -39,6 +39,15 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "The server must not be able to read this site's own updates (secure aggregation)."
     else:
         yield "The server may read this site's own updates, from which data can sometimes be reconstructed."
+    if rules.limits_epsilon:
+        yield "No statistics leave this site, such as a regression's sums or a table of its people: they have no noise."
+    else:
+        yield f"Statistics about this site alone show no count below {rules.min_cell}, other than 0."
+        yield (
+            "The server may work out this site's own part of a sum of statistics, with any small counts in it."
+            if rules.site_sums
+            else "The server must not be able to work out this site's own part of a sum of statistics."
+        )
     if rules.auditors:
         yield f"Auditors with these public keys may read this site's own updates: {_listed(rules.auditors)}."
     if rules.encrypted_rows:

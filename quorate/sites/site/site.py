@@ -2,11 +2,12 @@
 
 Files:
     trainings/ID.toml, ID.json: each training's recipe, and a `Training`.
+    trainings/ID.queries: the SHA-256 of each different query for a statistic that the site has answered.
     events.jsonl: what happened, a line each: `time`, `training`, `text`, and `problem`, whether it needs attention.
     site.json: as whom it attends, and where it has its data and rules; see `Setup`.
     sent.jsonl: each reply that has left this site: `time`, `training`, `round`, `kind`, `bytes`,
         `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
-        `protection`.
+        `protection`; of statistics, also their `content` in words.
     account.json: the privacy account; see `quorate.sites.site.account`.
     restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
@@ -39,6 +40,8 @@ if TYPE_CHECKING:  # the account needs torch, which a command that only reads th
 HINT = "correct the rules or the data; this site looks at them again each minute"
 HAS_SENT = ("training", "ended", "failed")
 """States of trainings that may have learnt from this site's data."""
+STATISTICS, MASKS = "statistics", "masks"
+"""Kinds in the list of sent messages: answers to queries for statistics, and the keys and shares for their sums."""
 
 
 class Setup(BaseModel):
@@ -97,6 +100,10 @@ class Site:
     def recipe(self, id: str) -> Path:
         """Return the file of a training's recipe."""
         return self._trainings / f"{id}.toml"
+
+    def queries(self, id: str) -> Path:
+        """Return the file that lists the queries for statistics which the site has answered in a training."""
+        return self._trainings / f"{id}.queries"
 
     def save(self, training: Training) -> None:
         """Store what is known about a training."""

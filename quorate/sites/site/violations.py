@@ -13,6 +13,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.federated.private_updates import privacy_of
+from quorate.federated.statistics.catalog import trains_model
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
@@ -97,16 +98,35 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         yield f"`purposes` does not include the recipe's, which is {purpose!r}"
     if rules.secure_aggregation and not privacy.secure_aggregation:
         yield UNPROTECTED
-    least = privacy.min_clients if privacy.secure_aggregation else program.get("quorum", program.get("buffer", 1))
+    key = "min_clients" if privacy.secure_aggregation else "quorum" if trains_model(program) else "cohort"
+    least = privacy.min_clients if privacy.secure_aggregation else program.get(key, program.get("buffer", 1))
     if least < rules.min_sites:
-        key = "min_clients" if privacy.secure_aggregation else "quorum"
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
+    yield from of_study(recipe, rules)
     if (private := privacy_of(recipe.exchange)) is not None and private.protocol is not None:
         yield from of_protocol(private.protocol, recipe.workers, rules)
     auditors = privacy.auditors or ()  # which of them is this site's, the gate checks when it knows the site's number
     if auditors and not any(each.key in rules.auditors for each in auditors):
         yield describe_auditor(auditors[0].key) if len(auditors) == 1 else "`auditors` lists none of the recipe's"
     yield from _epsilon(recipe, rules, spent)
+
+
+def of_study(recipe: Recipe, rules: Rules) -> Iterator[str]:
+    """Yield which settings of a recipe let the server find a site's own sums, unless its rules allow that."""
+    if rules.site_sums:
+        return
+    program, is_masked = recipe.program.keywords, bool(recipe.privacy.secure_aggregation)
+    if program.get("site_effects"):
+        yield describe_site_sums("`site_effects`")
+    if recipe.study.leave_one_site_out and (is_masked or not trains_model(program)):  # else it reads updates anyway
+        yield describe_site_sums("`leave_one_site_out`")
+    if not (trains_model(program) or is_masked or rules.secure_aggregation):
+        yield describe_site_sums("statistics that have no secure aggregation")
+
+
+def describe_site_sums(cause: str) -> str:
+    """Return why a site refuses something with which the server could find its own sums."""
+    return f"with {cause}, the server could find this site's own sums: that needs the rule `site_sums = true`"
 
 
 def describe_auditor(key: str) -> str:

@@ -16,6 +16,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
 from quorate.engines.grpc.protocol import ReplyHeader
+from quorate.federated.statistics import is_of_study, is_query
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs.federation.client import run_client
@@ -28,7 +29,7 @@ from quorate.sites.site.admission import LONGEST_REASON, Attempt, check_data, re
 from quorate.sites.site.exit_gate import SiteGate
 from quorate.sites.site.place import Place as Place
 from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Site, Training, now
+from quorate.sites.site.site import MASKS, STATISTICS, Site, Training, now
 from quorate.sites.site.usage import Usage
 from quorate.tasks.data_gate import DataGate
 
@@ -136,8 +137,8 @@ class _Recorder:
             record_data(self._training, self._rules, data, usage)
             self._site.save(self._training)
 
-        id = self._training.id
-        self._gate = SiteGate(self._rules, recipe, id, account, data, self.log, note_data, self._note_columns)
+        id, queries = self._training.id, self._site.queries(self._training.id)
+        self._gate = SiteGate(self._rules, recipe, id, account, data, self.log, note_data, self._note_columns, queries)
         return self._gate
 
     def _note_columns(self, shared: Sequence[SharedColumn]) -> None:
@@ -146,9 +147,8 @@ class _Recorder:
 
     def note_reply(self, reply: ReplyHeader) -> None:
         """Record a reply that has passed the exit gate."""
-        self._note(
-            round=reply.round, kind=reply.what, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers)
-        )
+        kind = STATISTICS if is_query(reply.what) else MASKS if is_of_study(reply.what) else reply.what
+        self._note(round=reply.round, kind=kind, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers))
         if not self._knows_run and (run := _newest_run(self._site.home, self._began)):
             self._training.run, self._knows_run = run, True  # now, as nobody knows how this will end
             self._site.save(self._training)
@@ -156,6 +156,7 @@ class _Recorder:
     def _note(self, **facts: object) -> None:
         assert self._gate is not None
         passage = self._gate.last
+        facts |= {"content": passage.content} if passage.content else {}
         self._site.note_sent(self._training.id, **facts, people=passage.people, protection=passage.protection)
 
 

@@ -1,0 +1,118 @@
+"""What a site's rules mean for the statistics of a study; `exit_gate.SiteGate` applies them to each answer."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from itertools import accumulate
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.core.files import sync_folder, write_atomically
+from quorate.federated.client import Client
+from quorate.federated.statistics.records import count_terms, find_test_rows
+from quorate.sites.site import violations
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.statistics import Statistic
+
+ROWS_PER_TERM = 3
+"""The fewest rows for each term of a model whose sums at one site the server can derive, as in DataSHIELD."""
+
+
+@dataclass(frozen=True)
+class PeopleBound:
+    """How many people a part of a site's records has at least, whichever part it is.
+
+    Statistics count the recipe's groups, or else rows. Several of these may be one person by the site's `person`.
+
+    Args:
+        groups: The largest number of groups that 0, 1, 2, ... people have; those of nobody have a blank `person`.
+    """
+
+    groups: tuple[int, ...]
+
+    def count_people(self, groups: int) -> int:
+        """Return the fewest people that so many groups can have."""
+        return min(bisect_left(self.groups, groups), len(self.groups) - 1)
+
+    def count_groups(self, people: int) -> int:
+        """Return the number of groups from which on a part surely has so many people."""
+        return max(people, self.groups[min(people, len(self.groups)) - 1] + 1)
+
+
+def bound_people(clients: Client, number: int, shard: Tensor) -> PeopleBound:
+    """Compare a site's records with the people that the data gate has found behind them."""
+    training, site = clients.training, clients.build_site(number, shard, {})
+    tested, _ = find_test_rows(training, number, shard, clients.evaluator.own(number, shard))
+    people = list[int]()
+    for data, records in ((training.task.train, site.train), (tested, site.test)):
+        first = records.position[np.unique(records.person, return_index=True)[1]]
+        if data.origins is None:  # each sample counts as one row; with `person`, the data gate has refused them
+            people += range(len(people), len(people) + len(first))
+        else:
+            people += data.origins[torch.from_numpy(first)].amax(dim=1).tolist()
+    found = np.array(people, dtype=np.int64)
+    counts = sorted(np.unique(found[found >= 0], return_counts=True)[1].tolist(), reverse=True)
+    return PeopleBound(tuple(accumulate(counts, initial=int((found < 0).sum()))))
+
+
+def reveals_own_sums(clients: Client, statistic: Statistic) -> bool:
+    """Return whether the server can read or derive one site's part of a statistic's sum."""
+    return bool(statistic.summed_shapes) and (statistic.separates_sites or clients.protected is None)
+
+
+def has_few_rows(clients: Client, number: int, shard: Tensor) -> bool:
+    """Return whether a regression has so many terms that a site's own sums could reveal its complete rows."""
+    if clients.trains or clients.schema is None:
+        return False
+    rows = int((~np.isnan(clients.build_site(number, shard, {}).train.values).any(axis=1)).sum())
+    return 0 < rows < ROWS_PER_TERM * count_terms(clients.schema)
+
+
+def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -> None:
+    """Refuse a program of statistics in which the site would withhold an answer, since it can't do without one.
+
+    Raises:
+        RuleBroken: With the rule.
+    """
+    if clients.trains:
+        return
+    if rules.limits_epsilon:
+        raise RuleBroken(f"{rules.epsilon_rule}, and statistics have no noise")
+    if any(reveals_own_sums(clients, each) for each in clients.statistics.statistics):
+        if not rules.site_sums:
+            raise RuleBroken(violations.describe_site_sums("the recipe's statistics"))
+        if has_few_rows(clients, number, shard):
+            raise RuleBroken(
+                f"the server could derive this site's own sums, and the site has fewer than {ROWS_PER_TERM} complete"
+                " rows for each term: choose fewer `predictors`, or use secure aggregation without `site_effects` and"
+                " `leave_one_site_out`"
+            )
+
+
+class AnsweredQueries:
+    """The different queries that a site has answered in a training.
+
+    Args:
+        path: A file with a line for each, which outlasts the process and the server's run; None: they are not stored.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._lines = set(path.read_text("utf-8").splitlines()) if path is not None and path.exists() else set()
+
+    def add(self, statistic: Statistic, digest: str) -> bool:
+        """Record a query by its hash before it is answered; return False if the statistic allows no further one."""
+        line = f"{digest} {statistic.name}"
+        if line in self._lines:
+            return True
+        if sum(each.partition(" ")[2] == statistic.name for each in self._lines) >= statistic.max_queries:
+            return False
+        if self._path is not None:
+            write_atomically(self._path, "\n".join(sorted({*self._lines, line})).encode())
+            sync_folder(self._path.parent)
+        self._lines.add(line)
+        return True
