@@ -125,7 +125,7 @@ class StatisticsRounds:
             answers = await self._answer(query)
 
     async def run_if_possible(self, procedure: Procedure[T]) -> T | None:
-        """Run a procedure whose result the run can do without; return None if `run` fails, with the reason in `notes`."""
+        """Run a procedure that the run can do without; if it fails, return None, and add the reason to `notes`."""
         try:
             return await self.run(procedure)
         except (NoClientsLeft, StatisticsUnavailable) as error:
@@ -169,7 +169,7 @@ class StatisticsRounds:
                     break
             elif server.now() >= until:
                 raise NoClientsLeft(
-                    f"the study needs {self._least} sites, and {len(able)} were present after {self._patience:g} seconds",
+                    f"the study needs {self._least} sites, and has {len(able)} after {self._patience:g} seconds",
                     "start the others, or lower `cohort` in [program]; `quorate resume` continues the run",
                 )
             await server.arrivals(ready if ready is not None and len(able) >= self._least else until)

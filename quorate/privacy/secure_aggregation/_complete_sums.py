@@ -16,7 +16,7 @@ from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 
 NEIGHBORS = 16
-"""The largest number of sites with which one shares masks. All of them would have to help the server to read its part."""
+"""The most sites with which one shares masks. All of them would have to help the server to read its part."""
 _SITES = "pairwise sites"
 
 

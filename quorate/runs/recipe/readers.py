@@ -30,7 +30,10 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
     if recipe.plan(clients).replicated_data:
         return {"server, and all clients": _SHARED, "network": _TRAFFIC}
     if not trains_model(recipe.program.keywords):
-        return _read_statistics(recipe, clients) | {"other clients": "each query, with its coefficients", "network": _TRAFFIC}
+        return _read_statistics(recipe, clients) | {
+            "other clients": "each query, with its coefficients",
+            "network": _TRAFFIC,
+        }
     privacy = privacy_of(recipe.exchange)
     model, noise = _MODEL, recipe.privacy.noise if recipe.privacy.noise_multiplier else None
     if privacy is not None and privacy.protocol is not None:

@@ -125,7 +125,10 @@ def test_nothing_is_asked_or_answered_with_differential_privacy():
 @pytest.mark.parametrize(
     ("factors", "text"),
     [
-        ((1e20,), r"client 0: it failed: a sum over this site's rows is 3.33333e\+34, and statistics are encoded up to"),
+        (
+            (1e20,),
+            r"client 0: it failed: a sum over this site's rows is 3.33333e\+34, and statistics are encoded up to",
+        ),
         ((math.inf,), "the arguments of a query for `parts` are not all finite"),
         (([1.0, 2.0],), "the arguments of `parts` have the shapes"),
         ((1.0, 2.0, 3.0, 4.0), "more than the 3 queries"),
