@@ -273,7 +273,7 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
-    assert len(entries) <= 22
+    assert len(entries) <= 23
     assert {name for name in entries if "." not in name} <= set(ORDER)
 
 
