@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.global_generators import seeded
+from quorate.core.memory import release_freed_memory
 
 _COLUMNS = 256  # logits of each position that are compared
 _ROUNDING = 2e-4  # of logits in float32, relative to their spread
@@ -82,7 +83,9 @@ def measure(model: Any, function: Callable[[], _T]) -> _T:
             return function()
 
     with ThreadPoolExecutor(1, "measurement") as thread:
-        return thread.submit(run).result()
+        result = thread.submit(run).result()
+    release_freed_memory()  # glibc keeps what a thread has freed in a heap that the others don't use
+    return result
 
 
 @contextmanager

@@ -14,11 +14,13 @@ import ctypes
 import logging
 import mmap
 import sys
+import threading
 from collections import Counter
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -30,6 +32,7 @@ Quantization = Literal["none", "nf4"]
 
 _BLOCK = 64  # numbers that share a scale
 _AT_ONCE = 1 << 18  # numbers that are converted at once, a multiple of `_BLOCK`; each takes up to 20 bytes meanwhile
+_buffers = threading.local()
 
 
 @dataclass(frozen=True)
@@ -68,9 +71,25 @@ class NormalFloat4:
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
         if out is None:
             return self._decode(begin, end)
-        for start in range(begin, end, _AT_ONCE):  # the library allocates its result, also if it is given `out`
-            out[start - begin : start - begin + _AT_ONCE] = self._decode(start, min(start + _AT_ONCE, end))
+        whole = 0 if begin % _BLOCK else (end - begin) // _BLOCK * _BLOCK
+        for start in range(0, whole, _AT_ONCE):
+            self._look_up(begin + start, out[start : min(start + _AT_ONCE, whole)])
+        for start in range(whole, end - begin, _AT_ONCE):
+            out[start : start + _AT_ONCE] = self._decode(begin + start, min(begin + start + _AT_ONCE, end))
         return out
+
+    def _look_up(self, begin: int, out: Tensor) -> None:
+        """Decode whole blocks on the CPU without allocating memory.
+
+        The library allocates its result even if it is given `out`, and glibc fails to reuse many of these blocks: the
+        heap would grow by more than the size of the quantised model.
+        """
+        if not hasattr(_buffers, "indices"):
+            _buffers.indices = np.empty(_AT_ONCE // 2, dtype=np.intp)
+        indices, floats = _buffers.indices[: len(out) // 2], out.numpy()
+        indices[:] = self.tensor.numpy()[begin // 2 :][: len(indices)]
+        np.take(_decode_all_bytes(), indices, out=floats.view(np.int64), mode="wrap")
+        out.view(-1, _BLOCK).mul_(self.scales[begin // _BLOCK :][: len(out) // _BLOCK, None])
 
     def _decode(self, begin: int, end: int) -> Tensor:
         library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
@@ -81,6 +100,13 @@ class NormalFloat4:
 
     def to(self, device: torch.device) -> NormalFloat4:
         return NormalFloat4(self.tensor.to(device), self.scales.to(device))
+
+
+@cache
+def _decode_all_bytes() -> np.ndarray:
+    """Return the library's two float32 numbers for each byte at a scale of 1, packed into an int64 (256,)."""
+    every = NormalFloat4(torch.arange(256, dtype=torch.uint8, device="cpu"), torch.ones(512 // _BLOCK, device="cpu"))
+    return every.decode(0, 512).numpy().view(np.int64)
 
 
 def require_library() -> None:

@@ -7,6 +7,7 @@ import quorate
 from quorate.core.errors import RecipeError
 from quorate.runs import final_model
 from quorate.serving.language import model as served
+from quorate.tasks.language.quantization import NormalFloat4
 from quorate.tasks.language.rows import Cache, Held, Part
 from quorate.tasks.language_model import language_model
 from quorate.tasks.models.frozen_weights import FrozenWeight
@@ -17,6 +18,16 @@ from tests.tasks.language.models import tiny
 def test_quantize_needs_adapters(tmp_path):
     with pytest.raises(RecipeError, match="without adapters all weights are trained"):
         language_model(file="a.txt", data=tmp_path, quantize="nf4")
+
+
+@pytest.mark.integration
+def test_any_range_is_decoded_into_a_buffer_with_the_bits_of_bitsandbytes():
+    library = pytest.importorskip("bitsandbytes.functional", reason="needs `pip install -e '.[quantization]'`")
+    values = torch.randn(600_000, generator=torch.Generator().manual_seed(0))
+    expected = library.dequantize_4bit(*library.quantize_4bit(values, blocksize=64, quant_type="nf4")).flatten()
+    encoded = NormalFloat4.encode(values)
+    for begin, end in [(0, 600_000), (64, 599_999), (3, 300_000), (128, 130), (64, 64)]:
+        assert torch.equal(encoded.decode(begin, end, torch.empty(end - begin)), expected[begin:end])
 
 
 @pytest.mark.integration
