@@ -1,0 +1,98 @@
+"""The quality of a model's predictions, pooled over all sites and by site, with 95 % confidence intervals.
+
+Server and sites call `build_statistics` with the same arguments, and the server runs `evaluate`. Where predictions come
+from is up to a `Predictor`. `describe` in `quorate.statistics.evaluation.text` returns the lines for a console.
+
+An interval is about the performance of the fitted model on new people of these sites. It does not cover other sites,
+or the model that another training would give. All rows of a person count as one cluster.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from quorate.statistics import Answers, Arrays, Procedure, Statistic
+from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
+from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
+from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
+from quorate.statistics.evaluation.findings import Findings
+from quorate.statistics.evaluation.gain import PairedDifference, evaluate_gains
+from quorate.statistics.evaluation.methods import Design, summarize
+from quorate.statistics.evaluation.numbers import NumberMeasures, Spread, evaluate_numbers
+from quorate.statistics.evaluation.predictions import Outcome, Predictor, Source, infer_outcome
+from quorate.statistics.evaluation.statistic import Screening
+from quorate.statistics.results import Performance, Validation
+from quorate.tasks.records import Schema
+
+__all__ = ["Design", "Outcome", "Predictor", "build_statistics", "evaluate", "evaluate_gains", "infer_outcome"]
+
+
+def build_statistics(
+    name: str,
+    schema: Schema,
+    predictor: Predictor,
+    *,
+    outcome: Outcome | None = None,
+    baseline: Predictor | None = None,
+) -> list[Statistic]:
+    """Return the statistics that `evaluate` and `evaluate_gains` ask for.
+
+    Args:
+        name: The prefix of the statistics' names; each evaluation of a run has its own.
+        outcome: The kind of the target; None: see `infer_outcome`. Counts must be named.
+        baseline: The predictions of a site's own model for the same rows, if `evaluate_gains` is used.
+    """
+    source = Source(name, schema, outcome or infer_outcome(schema), predictor)
+    by_outcome: dict[Outcome, list[Statistic]] = {
+        "binary": [Ranks(source), BinaryMeasures(source)],
+        "classes": [Screening(source), ClassMeasures(source)],
+        "number": [Spread(source), NumberMeasures(source)],
+        "count": [Spread(source), NumberMeasures(source)],
+        "survival": [Screening(source), Concordance(source)],
+    }
+    return by_outcome[source.outcome] + ([] if baseline is None else [PairedDifference(source, baseline)])
+
+
+def evaluate(
+    name: str,
+    arguments: Arrays,
+    design: Design,
+    *,
+    schema: Schema,
+    outcome: Outcome | None = None,
+    threshold: float = 0.5,
+    folds: int | None = None,
+) -> Procedure[Validation]:
+    """Measure the predictions at all sites. Two classes usually take three or four queries, other outcomes two.
+
+    Args:
+        name: The name that `build_statistics` was given, as were `schema` and `outcome`.
+        arguments: The predictor's arguments. Their names must not begin with `evaluation_`.
+        design: How the evaluated rows relate to those from which the model was fitted.
+        threshold: The probability from which on the event is predicted.
+        folds: The number of folds of a cross-validation.
+    """
+    outcome = outcome or infer_outcome(schema)
+    if outcome == "binary":
+        procedure = evaluate_binary(name, arguments, threshold)
+    elif outcome == "classes":
+        procedure = evaluate_classes(name, arguments)
+    elif outcome == "survival":
+        procedure = evaluate_concordance(name, arguments)
+    else:
+        procedure = evaluate_numbers(name, arguments, schema.target, outcome)
+    found = yield from _allow_missing_sums(procedure)
+    return summarize(found, outcome, design, schema.has_groups, threshold, folds)
+
+
+def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
+    """Go on for the sake of the measures by site if totals are NaN, as they are with too few sites for a secure sum."""
+    has_sums, query = True, next(procedure)
+    try:
+        while True:
+            total, by_site = yield query
+            has_sums &= not any(np.isnan(each).any() for each in total.values())
+            query = procedure.send(Answers({name: np.nan_to_num(each) for name, each in total.items()}, by_site))
+    except StopIteration as end:
+        found: Findings = end.value
+    return found if has_sums else found._replace(pooled=Performance(note="too few sites for a secure sum"))

@@ -1,0 +1,55 @@
+"""The evaluation of probabilities of more than two classes."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import numpy as np
+
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate.statistics.evaluation import disclosure
+from quorate.statistics.evaluation.findings import Findings, publish
+from quorate.statistics.evaluation.intervals import Moments, transform
+from quorate.statistics.evaluation.predictions import Rows
+from quorate.statistics.evaluation.statistic import EvaluationStatistic, Screening
+from quorate.statistics.results import Estimate
+from quorate.tasks.records import Floats
+
+
+def compute_brier_scores(rows: Rows) -> Floats:
+    """Return each row's squared error (n,), summed over the classes: from 0 to 2."""
+    is_target = rows.target[:, None] == np.arange(rows.predicted.shape[1])
+    is_unknown = ~is_target.any(axis=1)  # a class that the model lacks has the probability 0
+    scores: Floats = ((rows.predicted - is_target) ** 2).sum(axis=1) + is_unknown
+    return scores
+
+
+class ClassMeasures(EvaluationStatistic):
+    """The sums from which the pooled accuracy and Brier score follow, and a site's own."""
+
+    subject = (
+        "sums of errors over the sites, and this site's accuracy, Brier score and number of rows, unless it is small"
+    )
+    settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
+    summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Answer a query."""
+        rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
+        is_correct = rows.predicted.argmax(axis=1) == rows.target
+        moments = Moments.from_rows([np.ones_like(rows.target), is_correct, compute_brier_scores(rows)], rows.person)
+        counts = disclosure.count_people(rows, self.source.outcome)
+        summed, own = disclosure.encode_report(site, rows, counts, _estimate(moments), settings["covers"])
+        return Contribution(summed | {"moments": moments.gram}, own, rows.people)
+
+
+def _estimate(moments: Moments) -> dict[str, Estimate | None]:
+    half = moments.estimate(lambda rows, _, errors: errors / (2 * rows), "logit")
+    return {"accuracy": moments.estimate_share([0], [1]), "brier": transform(half, 2)}
+
+
+def evaluate_classes(name: str, arguments: Arrays) -> Procedure[Findings]:
+    """Measure probabilities of classes; see `quorate.statistics.evaluation.evaluate`."""
+    covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
+    answers = yield ClassMeasures.make_query(name, arguments, covers=covers)
+    return publish(answers, covers, _estimate(Moments(answers.total["moments"])))

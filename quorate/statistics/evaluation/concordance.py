@@ -1,0 +1,88 @@
+"""Harrell's concordance of risk scores, on pairs of rows within a site.
+
+A pair is comparable if one row has its event before the other one's time, or at the time at which the other one is
+censored. Equal scores count one half. The variance is that of a ratio of U-statistics.
+
+Sources: Harrell, Califf, Pryor, Lee and Rosati, "Evaluating the yield of medical tests", JAMA 1982; Newson, "Confidence
+intervals for rank statistics: Somers' D and extensions", Stata Journal 2006.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import numpy as np
+
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate.statistics.evaluation import disclosure
+from quorate.statistics.evaluation.findings import Findings, publish
+from quorate.statistics.evaluation.histogram import make_auc_interval
+from quorate.statistics.evaluation.intervals import Moments
+from quorate.statistics.evaluation.predictions import Rows
+from quorate.statistics.evaluation.statistic import EvaluationStatistic, Screening
+from quorate.statistics.results import Estimate
+from quorate.tasks.records import Floats, Integers
+
+
+def _count_lower(keys: Integers, ranks: Integers, query_keys: Integers, query_ranks: Integers) -> tuple[Floats, Floats]:
+    """For each query, count the points with a lower key: those with a lower rank (equal ones half), and all of them.
+
+    The points below a key are a prefix of the sorted points, which consists of at most one block of each power of two.
+    """
+    order = np.argsort(keys)
+    lengths = np.searchsorted(keys[order], query_keys)
+    width = int(max(ranks.max(initial=0), query_ranks.max(initial=0))) + 1
+    lower = np.zeros(len(query_keys))
+    for level in range(len(keys).bit_length()):
+        blocks = np.sort((np.arange(len(keys)) >> level) * width + ranks[order])
+        has_block = (lengths >> level) % 2 == 1
+        block = (lengths[has_block] >> level) - 1
+        wanted = block * width + query_ranks[has_block]
+        ends = np.searchsorted(blocks, wanted, side="left") + np.searchsorted(blocks, wanted, side="right")
+        lower[has_block] += ends / 2 - (block << level)
+    return lower, lengths.astype(np.float64)
+
+
+def count_pairs(rows: Rows) -> tuple[Floats, Floats]:
+    """Return the numbers (n,) of concordant pairs and of comparable pairs that each row belongs to."""
+    is_event = rows.target == 1
+    keys = 2 * np.unique(rows.time, return_inverse=True)[1] + ~is_event
+    ranks = np.unique(rows.predicted, return_inverse=True)[1]
+    lower, comparable = _count_lower(keys[is_event], ranks[is_event], keys, ranks)
+    concordant = comparable - lower  # earlier events with a higher score
+    lower, later = _count_lower(-keys, ranks, -keys[is_event], ranks[is_event])
+    concordant[is_event] += lower
+    comparable[is_event] += later
+    return concordant, comparable
+
+
+class Concordance(EvaluationStatistic):
+    """The sums from which the pooled concordance follows, and a site's own."""
+
+    subject = (
+        "sums of concordant and comparable pairs over the sites, and this site's concordance with its numbers of rows"
+        " and events, unless they are small"
+    )
+    settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
+    summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Answer a query."""
+        rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
+        moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows.person)
+        counts = disclosure.count_people(rows, self.source.outcome)
+        summed, own = disclosure.encode_report(site, rows, counts, _estimate(moments), settings["covers"])
+        return Contribution(summed | {"moments": moments.gram}, own, rows.people)
+
+
+def _estimate(moments: Moments) -> dict[str, Estimate | None]:
+    value, std_error = moments.linearize(lambda _, concordant, comparable: concordant / comparable)
+    # Each pair is in the totals twice, so a person's influence is twice that on a ratio of plain sums.
+    return {"concordance": make_auc_interval(value, 2 * std_error, moments.effective_people)}
+
+
+def evaluate_concordance(name: str, arguments: Arrays) -> Procedure[Findings]:
+    """Measure risk scores; see `quorate.statistics.evaluation.evaluate`."""
+    covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
+    answers = yield Concordance.make_query(name, arguments, covers=covers)
+    return publish(answers, covers, _estimate(Moments(answers.total["moments"])), has_events=True)

@@ -1,0 +1,85 @@
+"""The pooled report and the sites' reports as results, with notes that say why entries are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from quorate.statistics import Answers, Disclosure
+from quorate.statistics.evaluation import disclosure
+from quorate.statistics.evaluation.disclosure import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
+from quorate.statistics.results import CalibrationBin, Estimate, Performance
+from quorate.tasks.records import Floats
+
+_SUBJECTS = {
+    PEOPLE: "all measures are withheld",
+    EVENTS: "the number of events and the measures that would reveal it are withheld or rounded",
+    ERRORS: "the measures that count right and wrong predictions are withheld",
+    CELLS: "sensitivity and specificity are withheld",
+}
+
+
+class Findings(NamedTuple):
+    """What may be published of an evaluation."""
+
+    pooled: Performance
+    by_site: dict[int, Performance]
+    warnings: tuple[str, ...] = ()
+
+
+def _explain(report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()) -> str:
+    """Return why entries are missing. Tiers whose counts are 0 in `total` don't apply to the outcome."""
+    if report.counts.get("rows") == 0:
+        return "no rows to evaluate"
+    notes = [
+        f"{_SUBJECTS[tier]}, so that another site's small count does not follow by subtraction" for tier in covered
+    ]
+    explained = {name for tier in covered for name in tier.revealing}
+    for tier in TIERS:
+        applies = tier is PEOPLE or any(total.get(name) for name in tier.counts)
+        if applies and tier.counts[0] not in {*report.counts, *explained}:
+            few = f"fewer than {disclosure.find_limit(tier, limits)} people"
+            reason = {PEOPLE: few, EVENTS: f"{few} with the event, or without it"}.get(tier)
+            note = (
+                f"{_SUBJECTS[PEOPLE]}: {reason}" if reason else f"{_SUBJECTS[tier]}: they would reveal a count of {few}"
+            )
+            return "; ".join([*notes, note])
+    return "; ".join(notes)
+
+
+def _to_performance(report: Report, has_events: bool, note: str, **curves: Any) -> Performance:
+    rows, events = report.counts.get("rows"), report.counts.get("event_rows") if has_events else None
+    if rows and events in (0, rows) and not note:
+        note = "all rows have the same outcome, so some measures are undefined"
+    return Performance(
+        rows=None if rows is None else int(rows),
+        events=None if events is None else int(events),
+        measures={name: report.measures[name] for name in MEASURES if name in report.measures},
+        note=note,
+        **curves,
+    )
+
+
+def publish(
+    answers: Answers,
+    covers: Floats,
+    measures: Mapping[str, Estimate | None],
+    *,
+    has_events: bool = False,
+    roc: tuple[tuple[float, float], ...] = (),
+    calibration: tuple[CalibrationBin, ...] = (),
+    warnings: tuple[str, ...] = (),
+) -> Findings:
+    """Return what may be published of the pooled measures and curves, and the sites' reports in the answers."""
+    limits = disclosure.find_strictest_limits(*answers.by_site.values())
+    total = disclosure.decode_counts(answers.total["counts"])
+    pooled, by_site = disclosure.withhold(total, measures, limits), {}
+    for site, own in sorted(answers.by_site.items()):
+        report = disclosure.decode_report(own)
+        covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
+        note = _explain(report, total, disclosure.find_strictest_limits(own), covered)
+        by_site[site] = _to_performance(report, has_events, note)
+    curves = {"roc": roc, "calibration": calibration} if disclosure.allows_measures(total, limits) else {}
+    if answers.total["incomplete"] > 0.5:
+        warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
+    return Findings(_to_performance(pooled, has_events, _explain(pooled, total, limits), **curves), by_site, warnings)

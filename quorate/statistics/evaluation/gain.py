@@ -1,0 +1,116 @@
+"""Is federating worth it for a site? The paired difference between the federated model and the site's own one.
+
+Both models predict the same rows, so the difference is more precise than either measure. Its interval is about these
+two fitted models on new people of the site. It is not corrected for the number of sites.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate.statistics.evaluation import disclosure
+from quorate.statistics.evaluation.classes import compute_brier_scores
+from quorate.statistics.evaluation.concordance import count_pairs
+from quorate.statistics.evaluation.histogram import rank_rows
+from quorate.statistics.evaluation.intervals import Moments, make_interval, sum_by_person
+from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows
+from quorate.statistics.evaluation.statistic import EvaluationStatistic
+from quorate.statistics.results import Estimate, Gain, Validation
+
+MEASURES: dict[Outcome, str] = {
+    "binary": "auc",
+    "classes": "brier",
+    "number": "rmse",
+    "count": "rmse",
+    "survival": "concordance",
+}
+"""The measure by which two models are compared."""
+_HIGHER_IS_BETTER = ("auc", "concordance")
+
+
+def estimate_difference(federated: Rows, own: Rows, outcome: Outcome) -> Estimate | None:
+    """Return the federated model's measure minus that of the site's own model, on the same rows."""
+    models, person, ones = (federated, own), own.person, np.ones_like(own.target)
+    if outcome == "binary":
+        (first, first_influences), (second, second_influences) = (rank_rows(own.target, m.predicted) for m in models)
+        by_person = sum_by_person(first_influences - second_influences, person)
+        people = min(Moments.from_rows([own.target == each], person).effective_people for each in (0, 1))
+        return make_interval(first - second, math.sqrt(by_person @ by_person), people)
+    if outcome == "survival":
+        (concordant, comparable), (others, _) = map(count_pairs, models)
+        moments = Moments.from_rows([own.target, concordant - others, comparable], person)
+        value, std_error = moments.linearize(lambda _, more, pairs: more / pairs)
+        return make_interval(value, 2 * std_error, moments.effective_people)
+    if outcome == "classes":
+        moments = Moments.from_rows([ones, compute_brier_scores(federated) - compute_brier_scores(own)], person)
+        return moments.estimate(lambda rows, errors: errors / rows)
+    moments = Moments.from_rows([ones, *((each.target - each.predicted) ** 2 for each in models)], person)
+    return moments.estimate(lambda rows, first, second: np.sqrt(first / rows) - np.sqrt(second / rows))
+
+
+@dataclass(frozen=True)
+class PairedDifference(EvaluationStatistic):
+    """A site's difference between two models.
+
+    Args:
+        baseline: The predictions of the site's own model.
+    """
+
+    baseline: Predictor
+
+    suffix = "gain"
+    subject = "the difference in quality between the federated model and this site's own, unless it rests on few people"
+    summed: ClassVar[Shapes] = {}
+    own: ClassVar[Shapes] = {"difference": (3,)}
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        """The shapes of both predictors' arguments."""
+        return {**self.source.predictor.argument_shapes, **self.baseline.argument_shapes}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Answer a query."""
+        outcome = self.source.outcome
+        records, predicted = self.source.predictor.predict(site, arguments)
+        federated, own = self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
+        is_allowed = disclosure.allows_measures(disclosure.count_people(own, outcome), site.disclosure)
+        difference = estimate_difference(federated, own, outcome) if is_allowed else None
+        numbers = disclosure.encode_estimate(difference)
+        # The exact fraction of a difference of AUCs would reveal the number of events, which the site may withhold.
+        return Contribution({}, {"difference": numbers.round(3) if outcome == "binary" else numbers}, own.people)
+
+
+def judge(measure: str, difference: Estimate | None) -> Gain:
+    """Return the verdict on a difference: "better" or "worse" only if its interval excludes 0."""
+    if difference is None or difference.lower is None or difference.upper is None:
+        note = "too few people, events or non-events to compare the models, or the site has no model of its own"
+        return Gain(measure=measure, verdict="can't tell", note=note)
+    if difference.lower <= 0 <= difference.upper:
+        return Gain(measure=measure, difference=difference, verdict="can't tell")
+    is_better = (difference.lower > 0) == (measure in _HIGHER_IS_BETTER)
+    return Gain(measure=measure, difference=difference, verdict="better" if is_better else "worse")
+
+
+def evaluate_gains(name: str, arguments: Arrays, validation: Validation, outcome: Outcome) -> Procedure[Validation]:
+    """Add each site's gain to the result of `evaluate`, in one query.
+
+    Args:
+        arguments: The arguments of the predictor and of the baseline.
+    """
+    answers = yield PairedDifference.make_query(name, arguments)
+    gains = {}
+    for site, own in sorted(answers.by_site.items()):
+        numbers, performance = own["difference"], validation.by_site.get(site)
+        if outcome == "binary" and (performance is None or performance.events is None):
+            numbers = numbers.round(2)  # like the site's AUC
+        gains[site] = judge(MEASURES[outcome], disclosure.decode_estimate(numbers))
+    method = (
+        "A gain is the federated model's measure minus that of the site's own model on the same rows, with a paired"
+        " interval that is not corrected for the number of sites."
+    )
+    return validation.model_copy(update={"gains": gains, "method": f"{validation.method} {method}"})

@@ -1,0 +1,91 @@
+"""A validation as lines for the console."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from quorate.statistics.results import Estimate, Gain, Performance, Validation
+
+LABELS = {
+    "auc": "AUC",
+    "concordance": "concordance",
+    "r2": "R2",
+    "rmse": "RMSE",
+    "mae": "MAE",
+    "brier": "Brier score",
+    "calibration_slope": "calibration slope",
+    "observed_over_expected": "observed/expected",
+    "mean_error": "mean error",
+    "sensitivity": "sensitivity",
+    "specificity": "specificity",
+    "accuracy": "accuracy",
+}
+MAX_SITES = 12
+"""The largest number of sites that get a line each."""
+_DESIGNS = {
+    "apparent": "on the rows of the fit (optimistic)",
+    "held_out": "on held-out rows",
+    "cross_validation": "in cross-validation",
+    "leave_one_site_out": "at the site that was left out",
+}
+_AT_THRESHOLD = ("sensitivity", "specificity", "accuracy")
+_CALIBRATION = ("calibration_slope", "observed_over_expected", "mean_error")
+
+
+def format_estimate(estimate: Estimate, sign: str = "") -> str:
+    """Return a value with its interval, such as `0.812 (0.771 to 0.847)`."""
+    numbers = [each for each in (estimate.value, estimate.lower, estimate.upper) if each is not None]
+    largest = max(map(abs, numbers))
+    style = ".3f" if 0.005 <= largest < 100 or largest == 0 else ".1f" if 100 <= largest < 1e9 else ".2e"
+    value, *bounds = (format(each, sign + style) for each in numbers)
+    return f"{value} ({' to '.join(bounds)})" if bounds else value
+
+
+def _list_measures(performance: Performance, names: list[str]) -> str:
+    return ", ".join(f"{LABELS.get(name, name)} {format_estimate(performance.measures[name])}" for name in names)
+
+
+def _count_rows(performance: Performance) -> list[str]:
+    counts = ((performance.rows, "rows"), (performance.events, "events"))
+    return [f"{count:,} {unit}" for count, unit in counts if count is not None]
+
+
+def _describe_gain(gain: Gain) -> str:
+    if gain.difference is None:
+        return gain.verdict
+    return f"{gain.verdict}, {LABELS.get(gain.measure, gain.measure)} {format_estimate(gain.difference, '+')}"
+
+
+def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> list[str]:
+    """Return the pooled measures of a validation, each site's main measure, and whether federating is worth it.
+
+    Args:
+        sites: The names of the sites by their numbers; None: no line for each site.
+    """
+    pooled, folds = validation.pooled, f" with {validation.folds} folds" if validation.folds else ""
+    counts = ", ".join([*_count_rows(pooled), f"{len(validation.by_site)} site{'s'[: len(validation.by_site) != 1]}"])
+    lines = [f"{_DESIGNS[validation.design]}{folds} ({counts}), with 95 % intervals:"]
+    at_threshold = [name for name in pooled.measures if name in _AT_THRESHOLD and validation.threshold is not None]
+    calibration = [name for name in pooled.measures if name in _CALIBRATION]
+    main = [name for name in pooled.measures if name not in (*at_threshold, *calibration)]
+    lines += [f"  {_list_measures(pooled, names)}" for names in (main, calibration) if names]
+    if at_threshold:
+        lines.append(f"  at the threshold {validation.threshold:g}: {_list_measures(pooled, at_threshold)}")
+    if pooled.note:
+        lines.append(f"  {pooled.note} (`min_cell` in [study])" if "withheld" in pooled.note else f"  {pooled.note}")
+    if sites is not None and len(validation.by_site) <= MAX_SITES:
+        for site, performance in validation.by_site.items():
+            shown = [name for name in main[:1] if name in performance.measures]
+            parts = [_list_measures(performance, shown) or performance.note or "no measure"]
+            if site in validation.gains:
+                parts.append(f"against its own model: {_describe_gain(validation.gains[site])}")
+            lines.append(f"  {sites.get(site, f'site {site}')}: {'; '.join(parts)}")
+    if validation.gains:
+        verdicts = Counter(each.verdict for each in validation.gains.values())
+        better, worse, unknown = verdicts["better"], verdicts["worse"], verdicts["can't tell"]
+        lines.append(
+            f"is federating worth it? better than the site's own model at {better} of {verdicts.total()} sites, worse"
+            f" at {worse}, can't tell at {unknown}"
+        )
+    return [*lines, *validation.warnings]

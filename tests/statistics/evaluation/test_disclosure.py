@@ -1,0 +1,94 @@
+"""No small count can be read from a validation, or computed from it."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from benchmarks.support.simulated_studies import Sample, draw_sample, evaluate_samples
+from quorate.statistics import Disclosure
+
+LIMITS = Disclosure(min_cell=5, min_people=10)
+
+
+def make_sample(true_positives, false_negatives, false_positives, true_negatives):
+    counts = (true_positives, false_negatives, false_positives, true_negatives)
+    jitter = np.random.default_rng(sum(counts)).uniform(0, 0.4, sum(counts))
+    return Sample(np.repeat([1.0, 1.0, 0.0, 0.0], counts), np.repeat([0.55, 0.05, 0.55, 0.05], counts) + jitter)
+
+
+def derive_counts(performance):
+    """Return the counts that a reader can compute from one set of measures."""
+    values = {name: each.value for name, each in performance.measures.items()}
+    rows, events, counts = performance.rows, performance.events, {}
+    if events is not None:
+        counts |= {"events": events, "non_events": rows - events}
+    for name, total in (("accuracy", rows), ("sensitivity", events), ("specificity", counts.get("non_events"))):
+        if name in values:
+            counts |= {name: values[name] * total, f"not {name}": (1 - values[name]) * total}
+        elif total == 0:
+            counts |= {name: 0, f"not {name}": 0}
+    return counts
+
+
+def is_small(count):
+    return 0 < round(count) < LIMITS.min_cell
+
+
+@pytest.mark.integration
+def test_no_small_count_follows_from_measures_curves_or_the_pooled_minus_the_other_sites():
+    rng = np.random.default_rng(0)
+    for _ in range(40):
+        samples = [make_sample(*rng.choice([1, 3, 6, 12, 30], 4, p=[0.1, 0.1, 0.2, 0.3, 0.3])) for _ in range(4)]
+        found = evaluate_samples(samples, limits=LIMITS)
+        pooled, sites = derive_counts(found.pooled), [derive_counts(each) for each in found.by_site.values()]
+        counts = [count for each in (pooled, *sites) for count in each.values()]
+        counts += [total - sum(each.get(name, 0) for each in sites) for name, total in pooled.items()]
+        totals = np.array([pooled["non_events"], pooled["events"]])
+        points = [*(np.array(found.pooled.roc) * totals)]
+        bins = [
+            each.rows * np.array([1 - each.observed.value, each.observed.value]) for each in found.pooled.calibration
+        ]
+        points += [*np.cumsum(bins[::-1], axis=0)]
+        if "sensitivity" in pooled:
+            points.append([pooled["not specificity"], pooled["sensitivity"]])
+        counts += [*np.abs(np.array(points)[:, None] - points).flat]
+        assert not any(map(is_small, counts))
+        assert np.sum(bins, axis=0) == pytest.approx(totals)
+
+
+def test_a_site_with_few_events_sends_its_rows_only_and_the_smallest_other_site_covers_it():
+    samples = [make_sample(2, 1, 10, 30), make_sample(20, 10, 10, 30), make_sample(10, 8, 9, 20)]
+    found = evaluate_samples([each._replace(own=each.predicted[::-1]) for each in samples], limits=LIMITS)
+    few, large, cover = found.by_site.values()
+    assert (few.rows, few.events, few.measures) == (43, None, {})
+    assert few.note == "all measures are withheld: fewer than 5 people with the event, or without it"
+    assert (large.events, len(large.measures), large.note) == (30, 7, "")
+    assert cover.events is None
+    assert cover.measures.keys() == {"auc", "brier", "calibration_slope"}
+    for value in (cover.measures["auc"].value, found.gains[2].difference.value):
+        assert value == round(value, 2)
+    assert (found.gains[0].difference, found.gains[0].verdict) == (None, "can't tell")
+    assert found.pooled.events == 51
+
+
+def test_people_count_and_not_their_rows():
+    sample = make_sample(12, 12, 12, 12)._replace(person=np.arange(48) // 4)
+    (site,) = evaluate_samples([sample], limits=LIMITS).by_site.values()
+    assert "auc" in site.measures
+    assert "sensitivity" not in site.measures
+
+
+@pytest.mark.parametrize("outcome", ["binary", "classes", "number", "count", "survival"])
+def test_the_measures_of_a_site_with_few_people_follow_from_no_others(outcome):
+    rng = np.random.default_rng(0)
+    found = evaluate_samples([draw_sample(rng, outcome, n, 0.0, False) for n in (4, 150, 200)], outcome, LIMITS)
+    assert [(each.rows, bool(each.measures)) for each in found.by_site.values()] == [(None, False)] * 2 + [(200, True)]
+    assert all(each.rows >= LIMITS.min_people for each in found.pooled.calibration)
+    assert found.gains[0].difference is None
+
+
+def test_a_site_with_one_outcome_has_the_measures_that_are_defined():
+    found = evaluate_samples([make_sample(0, 0, 10, 30), make_sample(20, 10, 10, 30)], limits=LIMITS)
+    assert found.by_site[0].events == 0
+    assert found.by_site[0].measures.keys() == {"brier", "observed_over_expected", "specificity", "accuracy"}
