@@ -1,0 +1,48 @@
+"""The cohort's table and the Kaplan-Meier curves of a study as CSV files in the run's folder.
+
+Each row has one cell of the table, or one time of a curve. A value that is withheld or undefined is empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from quorate.core.files import write_atomically
+from quorate.runs.report.table_file import csv_text
+from quorate.statistics.results import Cohort, Study, SurvivalCurve
+
+COHORT, SURVIVAL = "cohort.csv", "survival.csv"
+
+
+def write_cohort_files(run: Path, study: Study) -> None:
+    """Write `cohort.csv` and `survival.csv`, as far as the study has these results."""
+    if study.cohort is not None:
+        write_atomically(run / COHORT, csv_text(_list_cells(study.cohort, study.sites)).encode())
+    if study.survival:
+        write_atomically(run / SURVIVAL, csv_text(_list_points(study.survival)).encode())
+
+
+def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[object]]:
+    yield "variable", "kind", "category", "outcome", "site", "count", "share", "mean", "std"
+    for row in cohort.rows:
+        for column, cell in zip(cohort.columns, row.cells, strict=True):
+            site = None if column.site is None else sites.get(column.site, str(column.site))
+            yield (
+                row.variable,
+                row.kind,
+                row.category,
+                column.outcome,
+                site,
+                cell.count,
+                cell.share,
+                cell.mean,
+                cell.std,
+            )
+
+
+def _list_points(curves: Sequence[SurvivalCurve]) -> Iterator[Sequence[object]]:
+    yield "curve", "time", "survival", "lower", "upper", "at_risk"
+    for curve in curves:
+        for time, estimate, at_risk in zip(curve.times, curve.survival, curve.at_risk, strict=True):
+            yield curve.label, time, estimate.value, estimate.lower, estimate.upper, at_risk

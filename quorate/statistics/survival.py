@@ -1,0 +1,381 @@
+"""Kaplan-Meier curves from the summed numbers of events and censorings in the intervals of a grid.
+
+An interval ends with a time of the grid, which it includes. A row that is censored at this time is at risk in the whole
+interval, so curves are exact if all times lie on the grid. A row that is censored before counts half, as in a life
+table. Confidence intervals use Greenwood's variance on the scale of log(-log(survival)).
+
+A curve is a function of counts that are not small, and so reveals none. Events are collected until they are enough for
+a step. Censorings are collected in the same way, and a collection is placed at the time of its median row.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from quorate.core.errors import RecipeError, suggestion
+from quorate.core.settings import StudySettings
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
+from quorate.statistics.cohort_counts import join_records, weigh_people
+from quorate.statistics.results import Estimate, SurvivalCurve
+from quorate.statistics.suppression import CellRule, Mask
+from quorate.tasks.columns import normal
+from quorate.tasks.records import Floats, Integers, Schema
+
+MOST_TIMES = 1000
+"""The largest number of times in `[study] times`."""
+ALL = "all"
+"""The label of the curve of all rows."""
+_INTERVALS = 60  # of a grid that is chosen from the data
+_STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
+_Z = 1.959963984540054
+_CENSORED, _EVENT = 0, 1
+
+
+class ShownCounts(NamedTuple):
+    """Which counts the cohort's table shows. Curves must not reveal the others.
+
+    Args:
+        total: Whether it shows the number of rows.
+        events: Whether it shows the number of events.
+        group_totals: For each category (g,) of `curves_by`, other ones and missing ones, whether it shows its rows.
+        group_events: Whether it shows their events (g,).
+    """
+
+    total: bool
+    events: bool
+    group_totals: Mask
+    group_events: Mask
+
+
+def has_curves(schema: Schema) -> bool:
+    """Return whether a study has times until an event."""
+    return schema.time is not None and schema.event is not None
+
+
+def find_group(schema: Schema, settings: StudySettings) -> int | None:
+    """Return the index of the predictor `curves_by`; None without that setting.
+
+    Raises:
+        RecipeError: If it is no predictor with categories.
+    """
+    if not settings.curves_by:
+        return None
+    names = [each.name for each in schema.predictors]
+    alike = [name for name in names if normal(name) == normal(settings.curves_by)]
+    if not alike:
+        raise RecipeError(
+            f"`curves_by` in [study] is `{settings.curves_by}`, which is none of the task's predictors",
+            suggestion(settings.curves_by, names),
+        )
+    index = names.index(settings.curves_by if settings.curves_by in alike else alike[0])
+    if not schema.predictors[index].categories:
+        raise RecipeError(
+            f"`curves_by` in [study] is `{settings.curves_by}`, which holds numbers instead of categories",
+            f'name another column, or write kind = "category" below [columns.{names[index]}] in site.toml',
+        )
+    return index
+
+
+def require_valid_curves(schema: Schema, settings: StudySettings) -> None:
+    """Refuse settings of curves that don't fit the task.
+
+    Raises:
+        RecipeError: If the task has no times until an event, the grid does not ascend, or there is no such group.
+    """
+    times = settings.times
+    if (times or settings.curves_by) and not has_curves(schema):
+        raise RecipeError(
+            f"`{'times' if times else 'curves_by'}` in [study] is for Kaplan-Meier curves, which need a column of times"
+            " and a target with two classes",
+            'time = "..." and event = "..." in [task]; or remove the setting',
+        )
+    if not all(0 <= a < b for a, b in pairwise([*times, math.inf])) or len(times) > MOST_TIMES or times == (0,):
+        raise RecipeError(
+            f"`times` in [study] must be up to {MOST_TIMES} ascending times after 0; got {str(list(times))[:100]}",
+            "times = [30, 90, 180, 365], in the unit of the task's `time`",
+        )
+    find_group(schema, settings)
+
+
+def build_statistics(schema: Schema, settings: StudySettings) -> list[Statistic]:
+    """Return the statistics that `estimate_curves` asks for; none if the study has no times until an event.
+
+    Raises:
+        RecipeError: If `times` or `curves_by` don't fit the task.
+    """
+    require_valid_curves(schema, settings)
+    if not has_curves(schema):
+        return []
+    counts = _ExitCounts(schema, find_group(schema, settings), tuple(each for each in settings.times if each > 0))
+    return [counts] if settings.times else [_FollowUp(schema), counts]
+
+
+def _build_grid(times: Sequence[float], choice: float) -> Floats:
+    """Return the recipe's grid; without one, the multiples of the step that `choice` is the index of."""
+    if times:
+        return np.array([each for each in times if each > 0])
+    step = _STEPS[int(np.clip(np.nan_to_num(choice), 0, len(_STEPS) - 1))]
+    return np.array([float(f"{step * count:.12g}") for count in range(1, _INTERVALS + 1)])
+
+
+@dataclass(frozen=True)
+class _FollowUp:
+    """Counts the people who are followed beyond the end of each possible grid."""
+
+    schema: Schema
+    name = "survival.follow_up"
+    description = "sums of the numbers of people who are followed for longer than some round times"
+    max_queries = 1
+    separates_sites = False
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return {"beyond": (len(_STEPS),)}
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        records = join_records(site, self.schema)
+        longest = np.zeros(records.count_people())
+        np.fmax.at(longest, records.person, records.time)
+        beyond = np.array([(longest > step * _INTERVALS).sum() for step in _STEPS], dtype=np.float64)
+        return Contribution({"beyond": beyond}, {}, len(longest))
+
+
+@dataclass(frozen=True)
+class _ExitCounts:
+    """Counts rows by group, by whether they end with an event, and by slot.
+
+    Slot 2i is the inside of interval i, and slot 2i + 1 is its end. Then follow a slot for later times, and one for
+    rows without a valid time.
+    """
+
+    schema: Schema
+    group: int | None
+    times: tuple[float, ...]
+    name = "survival.counts"
+    description = "sums of the numbers of events and censorings in each interval of time, for each curve"
+    max_queries = 1
+    separates_sites = False
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {} if self.times else {"step": (1,)}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        groups = 1 if self.group is None else len(self.schema.predictors[self.group].categories) + 2
+        shape = (groups, 2, 2 * (len(self.times) or _INTERVALS) + 2)
+        return {"rows": shape, "people": shape} if self.schema.has_groups else {"rows": shape}
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        records, shape = join_records(site, self.schema), self.summed_shapes["rows"]
+        grid = _build_grid(self.times, 0 if self.times else arguments["step"][0])
+        slot = np.searchsorted(grid, records.time, "left") + np.searchsorted(grid, records.time, "right")
+        slot = np.where(records.time >= 0, slot, shape[2] - 1)
+        group = np.zeros(len(records)) if self.group is None else records.values[:, self.group]
+        part = 2 * np.nan_to_num(group, nan=shape[0] - 1).astype(np.int64) + (records.target == self.schema.event)
+        weights = {"rows": np.ones(len(records))}
+        if self.schema.has_groups:
+            weights["people"] = weigh_people(np.unique(records.person * 2 * shape[0] + part, return_inverse=True)[1])
+        summed = {
+            name: np.bincount(part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
+            for name, each in weights.items()
+        }
+        return Contribution(summed, {}, records.count_people())
+
+
+@dataclass(frozen=True)
+class _Released:
+    """The counts from which a curve is drawn, of which none is small.
+
+    Args:
+        rows: The counts (2, slots) of censorings and events; the last slot is that of later times.
+        has_survival: The times (k,) up to which the events are complete.
+        has_at_risk: The times (k,) up to which the censorings are complete, too.
+        is_open: Whether the last events and censorings are withheld.
+        has_untimed: Whether some rows have no valid time.
+    """
+
+    rows: Floats
+    has_survival: Mask
+    has_at_risk: Mask
+    is_open: bool
+    has_untimed: bool
+
+
+def estimate_curves(
+    schema: Schema, settings: StudySettings, shown: ShownCounts
+) -> Procedure[tuple[SurvivalCurve, ...]]:
+    """Return the curve of all rows, and then that of each category of `curves_by`."""
+    rule, choice = CellRule(settings.min_cell), 0
+    if not settings.times:
+        beyond = (yield Query(_FollowUp.name, {})).total["beyond"].round()
+        choice = int(np.argmax(np.append(beyond[:-1] < rule.min_cell, True)))
+    grid = _build_grid(settings.times, choice)
+    total = (yield Query(_ExitCounts.name, {} if settings.times else {"step": np.array([float(choice)])})).total
+    rows = total["rows"].round()
+    people, group = total.get("people", rows), find_group(schema, settings)
+    if not shown.total:
+        return (SurvivalCurve(label=ALL, times=(), survival=(), at_risk=(), note="There are too few people."),)
+    names = () if group is None else schema.predictors[group].categories
+    present = [index for index in range(len(names)) if rows[index].any()]
+    drawn = [index for index in present if shown.group_totals[index]]
+    parts = [_release(rows[index], people[index], rule, not shown.group_events[index]) for index in drawn]
+    curves = {index: _build_curve(names[index], grid, [part]) for index, part in zip(drawn, parts, strict=True)}
+    rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
+    if rest or not parts:
+        is_open = not shown.events or not shown.group_events[drawn].all()
+        # A person may have rows in several groups.
+        rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
+        parts.append(_release(rows[rest].sum(axis=0), rest_people, rule, is_open))
+    notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
+    if len(parts) > 1 and rule.min_cell > 1:
+        notes.append("The curve of all rows has only the times that the curves of all groups have.")
+    if len(drawn) > 1 and (test := compute_log_rank(rows[drawn, :, :-1])) is not None:
+        chi_square, degrees, p_value = test
+        notes.append(f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p = {p_value:.2g}.")
+    withheld = (
+        "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
+        " another or no category, leave them out with `rows` in [task]."
+    )
+    return _build_curve(ALL, grid, parts, notes), *(
+        curves.get(index) or SurvivalCurve(label=names[index], times=(), survival=(), at_risk=(), note=withheld)
+        for index in present
+    )
+
+
+def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool) -> _Released:
+    """Move events and censorings (2, slots) into collections that are not small.
+
+    Args:
+        is_open: Whether the number of events must stay unknown. The last events and censorings then count as later.
+    """
+    is_few = rule.is_small(people[:, -1]) | is_open
+    has_untimed, untimed = bool(rows[:, -1].any()), (rows[:, -1] * is_few, people[:, -1] * is_few)
+    rows, people = rows[:, :-1].copy(), people[:, :-1].copy()
+    rows[:, -1] += untimed[0]
+    people[:, -1] += untimed[1]
+    is_open |= bool(rule.is_small(people.sum(axis=1)).any())
+    is_complete = np.ones(rows.shape, dtype=bool)
+    if is_open:
+        later = np.cumsum(people[:, ::-1], axis=1)[:, ::-1] - people
+        moved = np.ceil(rows * (rule.min_cell - later).clip(0, people) / np.maximum(people, 1e-12) - 1e-9)
+        moved_people = people * moved / np.maximum(rows, 1)
+        rows, people, is_complete = rows - moved, people - moved_people, np.cumsum(moved, axis=1) == 0
+        rows[:, -1] += moved.sum(axis=1)
+        people[:, -1] += moved_people.sum(axis=1)
+    is_end = np.arange(rows.shape[1]) % 2 == 1
+    steps = _find_cuts(people[_EVENT], is_end & is_complete[_EVENT], rule)
+    counted = _find_cuts(people[_CENSORED], steps & is_complete[_CENSORED], rule)
+    released = np.zeros_like(rows)
+    for status, cuts in ((_EVENT, steps), (_CENSORED, counted)):
+        for block in _split(np.arange(rows.shape[1]), cuts):
+            for slots in _split(block, _find_cuts(people[status, block], np.ones(len(block), dtype=bool), rule)):
+                below = np.cumsum(rows[status, slots])
+                released[status, slots[np.searchsorted(below, below[-1] / 2)]] = below[-1]
+    return _Released(released, steps[1::2], counted[1::2], is_open, has_untimed)
+
+
+def _find_cuts(people: Floats, allowed: Mask, rule: CellRule) -> Mask:
+    """Return the slots after which a sequence is cut, as early as possible, into pieces that are not small."""
+    cuts, collected, remaining = np.zeros_like(allowed), 0.0, float(people.sum())
+    for slot, count in enumerate(people.tolist()):
+        collected, remaining = collected + count, remaining - count
+        if allowed[slot] and not rule.is_small(collected) and not rule.is_small(remaining):
+            cuts[slot], collected = True, 0.0
+    return cuts
+
+
+def _split(slots: Integers, cuts: Mask) -> list[Integers]:
+    return [each for each in np.split(slots, np.flatnonzero(cuts) + 1) if len(each)]
+
+
+def _tabulate(rows: Floats) -> tuple[Floats, Floats, Floats]:
+    """Return the events, the rows at risk and the rows that remain (..., k) of each interval, from (..., 2, slots)."""
+    exits = rows.sum(axis=-2)
+    after = np.cumsum(exits[..., ::-1], axis=-1)[..., ::-1]
+    events = rows[..., _EVENT, :-1:2] + rows[..., _EVENT, 1::2]
+    return events, after[..., :-1:2] - rows[..., _CENSORED, :-1:2] / 2, after[..., 2::2]
+
+
+def _build_curve(label: str, grid: Floats, parts: Sequence[_Released], notes: Sequence[str] = ()) -> SurvivalCurve:
+    """Return the curve of some groups together, from time 0 on."""
+    rows = np.sum([each.rows for each in parts], axis=0)
+    has_at_risk = np.all([each.has_at_risk for each in parts], axis=0)
+    events, at_risk, remaining = _tabulate(rows)
+    chosen = np.flatnonzero(np.all([each.has_survival for each in parts], axis=0) & (at_risk > 0))
+    survival = np.cumprod(1 - events / np.maximum(at_risk, 0.5))
+    variance = np.cumsum(events / np.maximum(at_risk * (at_risk - events), 0.25))
+    return SurvivalCurve(
+        label=label,
+        times=(0.0, *grid[chosen].tolist()),
+        survival=(Estimate(value=1.0), *(_add_interval(survival[each], variance[each]) for each in chosen)),
+        at_risk=(int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)),
+        note=" ".join([*notes, *_list_limits(parts)]),
+    )
+
+
+def _add_interval(survival: float, variance: float) -> Estimate:
+    """Return a survival probability with its interval, given the variance of its logarithm."""
+    if not 0 < survival < 1:
+        return Estimate(value=survival)
+    factor = math.exp(_Z * math.sqrt(variance) / -math.log(survival))
+    return Estimate(value=survival, lower=survival**factor, upper=survival ** (1 / factor))
+
+
+def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
+    sentences = ["Numbers at risk count the rows that are still followed after each time."]
+    if is_off_grid:
+        sentences.append("Rows that are censored between two times of the grid count half in that interval.")
+    if min_cell > 1:
+        sentences.append(f"Events and censorings are collected until there are {min_cell}, so curves are approximate.")
+    if has_groups:
+        sentences.append("Intervals and tests treat the rows of one person as independent.")
+    return " ".join(sentences)
+
+
+def _list_limits(parts: Sequence[_Released]) -> Iterator[str]:
+    if any(each.is_open for each in parts):
+        yield (
+            "The number of events is withheld, so the curve ends before the last events, and ignores the last"
+            " censorings."
+        )
+    if any(each.has_untimed for each in parts):
+        yield "Rows without a valid time are left out; where their number must stay unknown, they remain at risk."
+
+
+def compute_log_rank(rows: Floats) -> tuple[float, int, float] | None:
+    """Return chi-square, the degrees of freedom and the p-value of the log-rank test; None without events.
+
+    Args:
+        rows: The censorings and events (g, 2, 2k + 1) of each group: inside and at the end of k intervals, and later.
+    """
+    from scipy.special import chdtrc
+
+    events, at_risk, _ = _tabulate(rows)
+    all_events, all_at_risk = events.sum(axis=0), at_risk.sum(axis=0)
+    shares = at_risk / np.maximum(all_at_risk, 0.5)
+    excess = (events - all_events * shares).sum(axis=1)
+    weighted = shares * all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 0.5)
+    covariance = (np.diag(weighted.sum(axis=1)) - weighted @ shares.T)[1:, 1:]
+    if not (degrees := int(np.linalg.matrix_rank(covariance, tol=1e-9))):
+        return None
+    chi_square = float(excess[1:] @ np.linalg.pinv(covariance, hermitian=True) @ excess[1:])
+    return chi_square, degrees, float(chdtrc(degrees, chi_square))
