@@ -130,6 +130,7 @@ class TaskRecords:
         not_selected: The number of rows that the recipe's conditions have left out, by the key of their owner.
         splitter: Makes further splits of the training rows; None if they are split like the samples of any task.
         validation: The records of the task's validation data, if it has some.
+        owner_names: The value of the column `owner`, or else the file, by the key of each owner.
     """
 
     schema: Schema
@@ -139,3 +140,4 @@ class TaskRecords:
     not_selected: dict[int, int] = field(default_factory=dict)
     splitter: Splitter | None = None
     validation: Records | None = None
+    owner_names: dict[int, str] = field(default_factory=dict)

@@ -21,6 +21,7 @@ from quorate.tasks import Task
 from quorate.tasks.columns import ByName, measures, normal
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.tables import files_of
 from quorate.tasks.data.absent import require_wanted
 from quorate.tasks.data.new_rows import Decision
 from quorate.tasks.data.split_options import get_split_options
@@ -123,10 +124,11 @@ def table(
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not given:
             raise
-        loaded = build_absent(given, is_linear, error)
+        loaded, owners = build_absent(given, is_linear, error), dict[int, str]()
     else:
         with source.reading():
             loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear)
+        owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, files_of(data, file))))
 
     answer = loaded.features[-1]
     if threshold is not None:
@@ -152,7 +154,9 @@ def table(
         settled={"features": stored, "l2": l2},
         notes=[*([] if is_released else notes), *loaded.notes],
         read_rows=TableReader(source, loaded.features, file, roles, decision),
-        records=TaskRecords(schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter),
+        records=TaskRecords(
+            schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter, owner_names=owners
+        ),
     )
     if class_weights is not None:
         return _weigh_classes(task, loaded, class_weights)

@@ -1,0 +1,35 @@
+"""The names of sites whose rows are all on this machine, from the files or owners that they have."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks import Task
+
+
+def name_local_sites(recipe: Recipe, task: Task) -> dict[int, str]:
+    """Return the name of each site that the recipe's partition gives exactly one owner of a table, by its number."""
+    records, keys = task.records, task.train.key
+    if records is None or keys is None or task.train.absent or recipe.tables["partition"]["name"] != "natural":
+        return {}
+    names = dict(records.owner_names)
+    if not recipe.tables["task"].get("owner"):
+        names = dict(zip(names, shorten_paths(list(names.values())), strict=True))
+    shards = recipe.partition(task.train, recipe.workers, recipe.rand.fold("partition"))
+    owners = [keys[shard].unique().tolist() for shard in shards]
+    return {site: names[own[0]] for site, own in enumerate(owners) if len(own) == 1 and own[0] in names}
+
+
+def shorten_paths(paths: Sequence[str]) -> list[str]:
+    """Return paths without the parts that all share: `north/a.csv` beside `west/a.csv` is `north`."""
+    if len(paths) < 2:
+        return [Path(each).stem for each in paths]
+    parts = [re.split(r"([./\\])", each) for each in paths]
+    for end in (-1, 0):
+        while min(map(len, parts)) > 1 and len({each[end] for each in parts}) == 1:
+            for each in parts:
+                del each[end]
+    return ["".join(each) or path for each, path in zip(parts, paths, strict=True)]
