@@ -282,7 +282,8 @@ async def run_with_task(
         torch.set_num_threads(threads)  # of the thread that processes requests
         with computing():
             if is_query(request.kind):
-                require_same_rows(folders[-1], clients.build_site(identity.number, shard, memory))
+                site = clients.build_site(identity.number, shard, memory)
+                require_same_rows(folders[-1], site, not clients.trains or bool(recipe.study.describe))
             done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
             if request.kind == VERDICTS:
                 count = done[1].numbers[VERDICTS]

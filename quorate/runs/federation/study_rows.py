@@ -14,15 +14,18 @@ from quorate.statistics import Site
 _FILE = "rows.sha256"
 
 
-def require_same_rows(folder: Path, site: Site) -> None:
+def require_same_rows(folder: Path, site: Site, with_predictors: bool) -> None:
     """Remember a hash of a site's records in the folder of its state in a run, or compare them with it.
+
+    Args:
+        with_predictors: Whether the predictors are compared, too; those of a large table are loaded for that.
 
     Raises:
         Forbidden: If they have changed since the first query.
     """
     digest, path = hashlib.sha256(), folder / _FILE
     for records in (site.train, site.test):
-        for each in (records.values, records.target, records.time):
+        for each in (records.target, records.time, *((records.values,) if with_predictors else ())):
             digest.update(f"{each.shape}".encode() + np.ascontiguousarray(each).tobytes())
     if not path.exists():
         folder.mkdir(parents=True, exist_ok=True)

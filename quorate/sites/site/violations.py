@@ -100,6 +100,7 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         yield UNPROTECTED
     key = "min_clients" if privacy.secure_aggregation else "quorum" if trains_model(program) else "cohort"
     least = privacy.min_clients if privacy.secure_aggregation else program.get(key, program.get("buffer", 1))
+    least = recipe.workers if least is None else least
     if least < rules.min_sites:
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
     yield from of_study(recipe, rules)
