@@ -166,7 +166,8 @@ class EarlyStoppingSettings(_Settings):
 
     Args:
         metric: a metric of the task, or "loss", which is evaluated every `evaluate` steps of [record]. In a
-            federation, "accuracy" or "loss": the mean over the clients of a round, each on its own data.
+            federation, the clients of a round measure on their own data: "accuracy", "loss", or with the task `table`
+            also "auc", "brier", "calibration_error", "r2", "rmse" or "mean_absolute_error".
         patience: number of evaluations in a row without an improvement after which the run ends; 0: never before its
             last step.
         mode: "max" if higher values of the metric are better, "min" if lower ones are; "auto": as its attribute

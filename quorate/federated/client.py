@@ -39,6 +39,7 @@ from quorate.federated.example_checks import check_examples
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.own_work import require_plain_work, train_by_own_code
+from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure, list_pooled_measures
 from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
@@ -200,11 +201,13 @@ class Client:
     def _validator(self) -> ClientEvaluator:
         """Measures models for early stopping; the task's own validation data take the place of the test data."""
         task = self.training.task
-        if task.validation is None:
+        is_other = task.early_stopping.metric == "loss" and self.evaluator.name != "loss"
+        if task.validation is None and not is_other:
             return self.evaluator
-        training = copy(self.training)
-        training.task = replace(task, test=task.validation)
-        return ClientEvaluator(training)
+        training, test = copy(self.training), task.test if task.validation is None else task.validation
+        metrics = {name: each for name, each in task.metrics.items() if not (is_other and name == "accuracy")}
+        training.task = replace(task, test=test, metrics=metrics)
+        return ClientEvaluator(training, self.held_out if task.validation is None else 0.0)
 
     def find_selection_data(self, client: int, shard: Tensor) -> ClientTestData:
         """Return the samples on which a client measures for early stopping: validation data, or else test data."""
@@ -215,8 +218,25 @@ class Client:
     @cached_property
     def _measures(self) -> bool:
         """Whether clients measure the model of each round, since it may end the training."""
-        settings = self.training.task.early_stopping
-        return settings.metric is not None and asks_for_measures(settings, self.evaluator.name)
+        task = self.training.task
+        if task.early_stopping.metric is None:
+            return False
+        return asks_for_measures(task.early_stopping, self.evaluator.name, list_pooled_measures(task))
+
+    @cached_property
+    def pooled(self) -> PooledMeasure | None:
+        """The measure for early stopping, if each update comes with sums for it."""
+        return find_pooled_measure(self.training.task)
+
+    def _sum_measure(self, task: ClientTask, pooled: PooledMeasure) -> Tensor:
+        """Return the sums for the pooled measure of the model that a client has received."""
+        own, whole = self.find_selection_data(task.client, task.shard), self.training.task
+        data = whole.train if own.how == "held out" else whole.test if whole.validation is None else whole.validation
+        positions = torch.arange(len(data)) if own.how == "labels" else own.positions
+        if self.withholds_measures or not len(positions):
+            return pooled.zeros()
+        parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
+        return pooled.summarize(self.training.outputs(parameters, data.x[positions]), data.y[positions])
 
     def _measured(self, task: ClientTask) -> dict[str, float]:
         """Return the measure of the model that a client has received, if it has data for that."""
@@ -537,7 +557,10 @@ class Client:
             numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
                 outcome.numbers
             )
-            numbers |= self._measured(task) if self._measures and not self.withholds_measures else {}
+            if self.pooled is not None:
+                messages[SUMS] = (self._sum_measure(task, self.pooled),)
+            elif self._measures and not self.withholds_measures:
+                numbers |= self._measured(task)
             if self.protected is not None and self.protected.has_proofs:
                 messages, numbers = self._prove(task, messages["update"][0], numbers)
             elif self.protected is not None:

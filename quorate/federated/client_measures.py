@@ -1,13 +1,14 @@
 """Early stopping in a federation, by what clients measure on their own validation data, or else test data.
 
 In each round, a client measures the model that it receives before it trains on. The server reads the mean over the
-round's clients, and with secure aggregation nothing else. So a model is measured one round after it was made.
+round's clients, or the total of their sums (`pooled_measures.py`), and with secure aggregation nothing else. So a model
+is measured one round after it was made.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -24,20 +25,23 @@ METRIC = "clients_{}"
 """The name of the mean measure among a round's metrics."""
 
 
-def asks_for_measures(settings: EarlyStoppingSettings, known: str) -> bool:
+def asks_for_measures(settings: EarlyStoppingSettings, known: str, pooled: Collection[str] = ()) -> bool:
     """Return whether clients measure the model.
 
     Args:
-        known: the measure that all clients can take, "accuracy" or "loss".
+        known: the task's main measure, "accuracy" or "loss".
+        pooled: the names of further measures; see `quorate.federated.pooled_measures`.
 
     Raises:
         RecipeError: if another one is asked for.
     """
     if settings.metric is None:
         return False
-    if settings.metric != known:
+    names = list(dict.fromkeys([known, "loss", *pooled]))
+    if settings.metric not in names:
+        listed = known if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}"
         raise RecipeError(
-            f"[early_stopping] has `{settings.metric}`, but clients measure their {known}", f'metric = "{known}"'
+            f"[early_stopping] has `{settings.metric}`, but clients measure their {listed}", f'metric = "{known}"'
         )
     return True
 

@@ -2,7 +2,7 @@
 
 Each client multiplies its update by its weight, relative to a unit that the server announces (`weight_unit.py`). Its
 training loss is part of the sum, too. So are the changes of running statistics, which have the scale of the data: they
-are encoded with as many digits as it takes.
+are encoded with as many digits as it takes, as are the sums of a pooled measure, which have no weight.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request, member_cards
 from quorate.federated.algorithms import Algorithm, Averaging
 from quorate.federated.client_measures import MEASURE
+from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure
 from quorate.federated.private_updates import add_part_of_noise, encode_clipped, equal_weights, privacy_of
 from quorate.privacy.differential.discrete_noise import noise_terms
 from quorate.privacy.fixed_point import DTYPES, FixedPoint, MultiplePrecision
@@ -49,7 +50,7 @@ class Revealed(NamedTuple):
     Args:
         updates: weighted means by name.
         loss: weighted mean of the clients' training losses.
-        measure: weighted mean of what clients have measured; nan if they have not.
+        measure: weighted mean of what clients have measured, or the pooled measure; nan if they have not.
         counts: the weight of each reply, not normalised; 0 if its update could not be used.
         undiscounted: sum of the weights without staleness.
         invalid: why some clients' updates could not be used.
@@ -127,14 +128,23 @@ class ProtectedUpdates:
     @property
     def _numbers(self) -> int:
         """How many numbers of a client are summed up: its loss, and if it measures the model, the value and a 1."""
-        return 1 if self.training.task.early_stopping.metric is None else 3
+        return 1 if self.training.task.early_stopping.metric is None or self._pooled is not None else 3
+
+    @cached_property
+    def _pooled(self) -> PooledMeasure | None:
+        return find_pooled_measure(self.training.task)
+
+    @property
+    def _sums(self) -> int:
+        """How many sums of a pooled measure follow the running statistics."""
+        return 0 if self._pooled is None else len(self._pooled.zeros())
 
     @cached_property
     def words(self) -> Words:
         """Integers with the shapes of the protected ones: all entries; the numbers, followed by running statistics."""
         buffers = sum(self._buffers.values())
         count = sum(part.numel() for message in self._encoded.values() for part in message) - buffers
-        others = self._numbers + MultiplePrecision.words * buffers
+        others = self._numbers + MultiplePrecision.words * (buffers + self._sums)
         return torch.empty(count, dtype=DTYPES[self.settings.bits]), torch.empty(others, dtype=torch.int32)
 
     def split_others(self, others: Tensor) -> tuple[Tensor, Tensor]:
@@ -203,7 +213,8 @@ class ProtectedUpdates:
         flat, buffers = self._separated(messages)
         summed = [numbers["loss"], numbers.get(MEASURE, 0.0), float(MEASURE in numbers)][: self._numbers]
         own_numbers = torch.tensor(summed).clamp(-_LOSS_LIMIT, _LOSS_LIMIT)
-        digits = MultiplePrecision(losses.terms).encode(buffers, weight).view(-1)
+        precise, sums = MultiplePrecision(losses.terms), messages.get(SUMS, ())
+        digits = torch.cat([precise.encode(buffers, weight), *map(precise.encode, sums)], dim=1).view(-1)
         encoded = encode_clipped(entries, flat, weight, generator, self.uplink)
         words = encoded, torch.cat([losses.encode(own_numbers, weight), digits])
         if self.settings.noise == "distributed":
@@ -267,7 +278,8 @@ class ProtectedUpdates:
         entries, losses = self.encodings(terms)
         flat, found, start = entries.decode(total[0]).div_(weight), dict[str, Tensor](), 0
         digits = total[1][self._numbers :].view(MultiplePrecision.words, -1)
-        buffers = iter(MultiplePrecision(terms).decode(digits).div_(weight).split([*self._buffers.values()]))
+        running, sums = MultiplePrecision(terms).decode(digits).tensor_split([digits.shape[1] - self._sums])
+        buffers = iter(running.div_(weight).split([*self._buffers.values()]))
         for name, message in self._encoded.items():
             sizes = [part.numel() for part in message]
             count = sum(sizes) - self._buffers[name]
@@ -278,7 +290,7 @@ class ProtectedUpdates:
             start += count
         loss, *measured = losses.decode(total[1][: self._numbers]).tolist()
         measure = measured[0] / measured[1] if measured and measured[1] else math.nan
-        return found, loss / weight, measure
+        return found, loss / weight, measure if self._pooled is None else self._pooled.evaluate(sums)
 
 
 def protected_updates(

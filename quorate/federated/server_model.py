@@ -28,6 +28,7 @@ from quorate.federated.algorithms import Algorithm, Averaging, Combined
 from quorate.federated.client import uplink_context
 from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
+from quorate.federated.pooled_measures import SUMS, find_pooled_measure
 from quorate.federated.private_mean import private_mean
 from quorate.federated.private_updates import equal_weights, hides_losses, privacy_of
 from quorate.federated.protected_updates import (
@@ -103,6 +104,7 @@ class ServerModel:
         self._cached_bytes = 0
         self._known: dict[str, dict[int, float]] = {name: {} for name in _STATISTICS}
         self._protected = choose_protection(uplink, algorithm, training, size)
+        self._pooled = find_pooled_measure(training.task)
         self._round = 0
         self._private = private_mean(uplink, training, expected)
 
@@ -190,6 +192,8 @@ class ServerModel:
                 return f"its `{name}` is {value}"
         if self._protected is not None:
             return self._validate_protected(reply)
+        if self._pooled is not None and not self._pooled.has_valid_sums(reply):
+            return f"its `{SUMS}` for early stopping are missing or out of range"
         decoded, norm = dict[str, Tensor](), math.inf
         for name, like in self._templates.items():
             try:
@@ -256,13 +260,15 @@ class ServerModel:
         return [count * discount for count, discount in zip(counts, discounts or [1] * len(counts), strict=True)]
 
     def measured(self, replies: Sequence[Reply], revealed: Revealed | None) -> float:
-        """Return the mean of what clients have measured of the model that they received; nan if they have not.
+        """Return the clients' mean or pooled measure of the model that they received; nan if they have none.
 
         Args:
             revealed: of protected updates, whose measures are summed, too.
         """
         if revealed is not None:
             return revealed.measure
+        if self._pooled is not None:
+            return self._pooled.evaluate(sum((reply.message(SUMS)[0] for reply in replies), self._pooled.zeros()))
         return client_measures.mean([reply.numbers for reply in replies], self.weights(replies))
 
     def update(

@@ -72,9 +72,27 @@ def require_selection(recipe: Recipe, training: Training) -> None:
     task, settings = training.task, recipe.early_stopping
     if task.validation is not None and not len(task.validation) and not task.validation.absent:
         raise QuorateError("[early_stopping] needs validation data, but the task's are empty", "give it some samples")
-    has_data = len(task.test) or find_selection_data(task) == "validation"
+    has_data = len(task.test) or find_selection_data(task) == "validation" or recipe.program.keywords.get("held_out")
     require_measured(settings, ["test_loss", *task.metrics] if has_data else [])
     settings.with_direction(read_directions(task.metrics))
+
+
+def require_client_measure(recipe: Recipe, training: Training) -> None:
+    """Refuse early stopping of a federation by a metric that its clients can't measure.
+
+    Raises:
+        RecipeError: With those that they can.
+    """
+    task = training.task
+    # A server without data may not know what its clients measure.
+    if recipe.early_stopping.metric is None or (task.train.absent and task.records is None):
+        return
+    from quorate.federated.client_measures import asks_for_measures
+    from quorate.federated.pooled_measures import list_pooled_measures, require_unchecked
+
+    known = "accuracy" if "accuracy" in task.metrics else "loss"
+    asks_for_measures(recipe.early_stopping, known, list_pooled_measures(task))
+    require_unchecked(task, bool(recipe.program.keywords.get("audits")) or recipe.record.commitments != "none")
 
 
 def find_selection_data(task: Any) -> str:

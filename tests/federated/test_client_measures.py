@@ -140,10 +140,18 @@ def test_noise_is_not_undone_by_measures_without_noise(tmp_path):
 
 
 def test_a_metric_that_clients_do_not_measure_is_refused_before_the_run(tmp_path):
-    text = RECIPE.format(rounds=2, lr=0.1, stopping="").replace('"accuracy"', '"loss"')
-    with pytest.raises(RecipeError, match=r"^\[early_stopping\] has `loss`, but clients measure their accuracy"):
+    text = RECIPE.format(rounds=2, lr=0.1, stopping="").replace('"accuracy"', '"auc"')
+    with pytest.raises(RecipeError, match=r"^\[early_stopping\] has `auc`, but clients measure their accuracy or loss"):
         simulate(parse(text, "recipe", tmp_path), 4, tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.integration
+def test_a_task_with_an_accuracy_can_select_by_its_loss(tmp_path):
+    text = RECIPE.format(rounds=1, lr=0.1, stopping="").replace('"accuracy"', '"loss"')
+    simulate(parse(text, "recipe", tmp_path), 4, tmp_path / "run", more={run_folder.WITHOUT_REPORT: "a test"})
+    first = json.loads((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()[0])
+    assert first["clients_loss"] == pytest.approx(math.log(10), abs=0.1)  # of an untrained model
 
 
 def test_another_metric_is_refused():

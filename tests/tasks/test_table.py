@@ -60,7 +60,7 @@ def test_a_number_is_predicted_in_its_own_unit(folder):
     assert output.shape == task.test.y.shape
     assert 20 < output.mean() < 80
     assert task.loss(output, task.test.y) < 5
-    assert set(task.metrics) == {"r2", "mean_absolute_error"}
+    assert set(task.metrics) == {"r2", "mean_absolute_error", "rmse"}
 
 
 def test_the_model_can_be_the_users_own(folder):

@@ -10,6 +10,7 @@ from quorate.core.log import log_to_stderr as log_to_stderr
 from quorate.core.messages import Message
 from quorate.core.prng import Rand
 from quorate.federated.client import Client
+from quorate.federated.pooled_measures import SUMS
 from quorate.federated.statistics import is_of_study
 from quorate.privacy.secure_aggregation import KINDS
 from quorate.runs.federation.agreement import configuration as configuration
@@ -47,6 +48,7 @@ def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Mes
     training = clients.training
     likes = clients.algorithm.says(training.initial(), training.layout)
     train = {name: clients.uplink.emits(like) for name, like in likes.items()}
+    train |= {} if clients.pooled is None else {SUMS: (clients.pooled.zeros(),)}
     return lambda kind: train if kind == "train" else {}
 
 

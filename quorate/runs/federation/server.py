@@ -32,6 +32,7 @@ from quorate.federated.remote_evaluation import compare
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
+from quorate.runs.early_stopping import require_client_measure
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_of,
@@ -221,6 +222,7 @@ async def run_server(
     audited = audited and not has_auditors(recipe)
     training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
+    require_client_measure(recipe, training)
     for line in (*expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
         log(line)
     if audited:

@@ -15,8 +15,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import typed
 from quorate.core.torchrun import under_torchrun
 from quorate.federated.client import client_of
-from quorate.federated.client_measures import asks_for_measures
-from quorate.federated.evaluation import ClientEvaluator
+from quorate.runs.early_stopping import require_client_measure
 from quorate.runs.federation import description, live_table
 from quorate.runs.federation.encryption_library import identify_library, require_library
 from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
@@ -78,9 +77,7 @@ class Federated(Replicated):
         """Refuse models that noise would damage, and trainings for which epsilon would not hold."""
         assert isinstance(training, Training)
         require_library(recipe)
-        # A server without data may not know what its clients measure.
-        if recipe.early_stopping.metric is not None and not training.task.train.absent:
-            asks_for_measures(recipe.early_stopping, ClientEvaluator(training).name)
+        require_client_measure(recipe, training)
         if training.own_code is not None:
             exchange = recipe.attacked(recipe.exchange, recipe.workers)
             client_of(recipe.program, training, exchange, recipe.workers).require_plain_work()

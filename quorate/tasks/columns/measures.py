@@ -16,7 +16,7 @@ _MOST_CLASSES = 10  # that have a measure each
 
 
 def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
-    """Return accuracy, area under the ROC curve, F1 and calibration error, and the F1 of each class.
+    """Return accuracy, area under the ROC curve, F1, calibration error, Brier score, and the F1 of each class.
 
     Args:
         event: the one of two classes whose F1 is measured.
@@ -25,13 +25,18 @@ def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
     for metric in each.values():
         metric.higher_is_better = True  # type: ignore[attr-defined]  # a class's name says nothing about it
     found: dict[str, Measure] = {"accuracy": accuracy, "auc": auc, "f1": f1, "calibration_error": calibration_error}
+    found["brier"] = brier
     found |= {} if event == 1 else {"f1": each[f"f1 {names[event]}"]}
     return found | (each if 2 < len(names) <= _MOST_CLASSES else {})
 
 
 def of_numbers() -> dict[str, Measure]:
-    """Return the coefficient of determination and the mean absolute error."""
-    return {"r2": r2, "mean_absolute_error": lambda output, y: float((output - y).abs().double().mean())}
+    """Return the coefficient of determination, the mean absolute error, and the root of the mean squared error."""
+    return {
+        "r2": r2,
+        "mean_absolute_error": lambda output, y: float((output - y).abs().double().mean()),
+        "rmse": lambda output, y: float((output - y).double().square().mean().sqrt()),
+    }
 
 
 def auc(output: Tensor, y: Tensor) -> float:
@@ -73,6 +78,12 @@ def calibration_error(output: Tensor, y: Tensor) -> float:
     place = (sure * _BINS).long().clamp(max=_BINS - 1)
     gap = torch.zeros(_BINS, dtype=torch.float64).index_add_(0, place, sure - (guess == y).double())
     return float(gap.abs().sum() / len(y))
+
+
+def brier(output: Tensor, y: Tensor) -> float:
+    """Return the mean squared error of the probabilities: of one of two classes, or summed over more classes."""
+    errors = output.double().softmax(dim=1) - (y[:, None] == torch.arange(output.shape[1], device=y.device)).double()
+    return float(errors.square().sum(dim=1).mean()) / (2 if output.shape[1] == 2 else 1)
 
 
 def r2(output: Tensor, y: Tensor) -> float:

@@ -1,0 +1,190 @@
+"""Measures for early stopping that are computed from sums over the validation rows of all clients of a round.
+
+A mean of the clients' own AUCs is not the AUC of their rows together, and a client with one class has no AUC at all.
+Here each client sends sums, or histograms of its scores, and the server computes the measure of their total.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.normalizer import compute_normalizer
+from quorate.federated import Reply
+from quorate.tasks import Task
+from quorate.tasks.records import Schema
+
+SUMS = "sums"
+"""The name of a client's sums among the messages of its reply."""
+_LARGEST = 1e9  # of a sum; secure aggregation can encode it
+_BINS = 512
+_RANGE = 4.0  # of asinh(log-odds), so that bins are narrowest where an untrained model has its scores
+_CALIBRATION_BINS = 10
+_MOST_CLASSES = 20  # for the AUC, which needs two histograms for each
+
+
+@dataclass(frozen=True)
+class PooledMeasure:
+    """A measure of all clients' rows together.
+
+    Args:
+        count: The number of sums.
+        add_up: Returns the sums (count,), none negative, from float64 outputs and the targets of some rows.
+        finish: Returns the measure from the total (count,) of these.
+    """
+
+    count: int
+    add_up: Callable[[Tensor, Tensor], Tensor]
+    finish: Callable[[Tensor], Tensor]
+
+    def zeros(self) -> Tensor:
+        """Return what a client sends that has no rows, or withholds its measures."""
+        return torch.zeros(self.count + 1, dtype=torch.float64)
+
+    def summarize(self, output: Tensor, y: Tensor) -> Tensor:
+        """Return what a client sends: its sums, followed by a 1 if the model has diverged and they are left out."""
+        message = self.zeros()
+        if output.isfinite().all():
+            message[:-1] = self.add_up(output.double(), y)
+            if _is_in_range(message):
+                return message
+        return self.zeros().index_fill_(0, torch.tensor(self.count), 1.0)
+
+    def has_valid_sums(self, reply: Reply) -> bool:
+        """Return whether a reply without secure aggregation has a message that `summarize` can have returned."""
+        try:
+            message = reply.message(SUMS)
+        except (QuorateError, LookupError):
+            return False
+        forms = [(each.dtype, each.shape) for each in message]
+        return forms == [(torch.float64, (self.count + 1,))] and _is_in_range(message[0])
+
+    def evaluate(self, total: Tensor) -> float:
+        """Return the measure from the total of the clients' messages; NaN if it is undefined."""
+        value = math.nan if total[-1] else float(self.finish(total[:-1]))
+        return value if math.isfinite(value) else math.nan
+
+
+def list_pooled_measures(task: Task) -> dict[str, PooledMeasure]:
+    """Return the measures that clients can pool, by name; only the task `table` has any."""
+    if task.records is None:
+        return {}
+    schema = task.records.schema
+    return _of_classes(task, schema) if schema.target.categories else _of_numbers(schema)
+
+
+def find_pooled_measure(task: Task) -> PooledMeasure | None:
+    """Return the measure by which a task stops early; None if there is none, or it is a mean over clients."""
+    metric = task.early_stopping.metric
+    return None if metric is None else list_pooled_measures(task).get(metric)
+
+
+def require_unchecked(task: Task, has_checks: bool) -> None:
+    """Refuse a pooled measure in a run with audits or commitments.
+
+    Raises:
+        RecipeError: With what to write.
+    """
+    if has_checks and find_pooled_measure(task) is not None:
+        mean = "accuracy" if "accuracy" in task.metrics else "loss"
+        raise RecipeError(
+            f"clients would send sums for `{task.early_stopping.metric}`, which audits and commitments don't cover",
+            f'metric = "{mean}" in [early_stopping]',
+        )
+
+
+def _of_classes(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
+    classes = len(schema.target.categories)
+    scored = [schema.event if schema.event is not None else 1] if classes == 2 else list(range(classes))
+    found = {
+        "loss": PooledMeasure(2, partial(_sum_losses, task.loss), _divide),
+        "brier": PooledMeasure(2, partial(_sum_brier_scores, scored), _divide),
+        "calibration_error": PooledMeasure(2 * _CALIBRATION_BINS + 1, _sum_confidences, _compute_calibration_error),
+    }
+    if classes <= _MOST_CLASSES:
+        found["auc"] = PooledMeasure(2 * _BINS * len(scored), partial(_count_scores, scored), _compute_auc)
+    return found
+
+
+def _of_numbers(schema: Schema) -> dict[str, PooledMeasure]:
+    center, scale = schema.target.center, schema.target.scale
+
+    def sum_errors(power: int, output: Tensor, y: Tensor) -> Tensor:
+        return _stack(((output - y) / scale).abs().pow(power).sum(), len(y))
+
+    def sum_squares(output: Tensor, y: Tensor) -> Tensor:
+        z = (y.double() - center) / scale
+        return _stack(*sum_errors(2, output, y), z.square().sum(), z.relu().sum(), (-z).relu().sum())
+
+    return {
+        "r2": PooledMeasure(5, sum_squares, _compute_r2),
+        "rmse": PooledMeasure(2, partial(sum_errors, 2), lambda total: scale * _divide(total).sqrt()),
+        "mean_absolute_error": PooledMeasure(2, partial(sum_errors, 1), lambda total: scale * _divide(total)),
+    }
+
+
+def _is_in_range(sums: Tensor) -> bool:
+    return bool(((sums >= 0) & (sums <= _LARGEST)).all())
+
+
+def _stack(*numbers: Tensor | float) -> Tensor:
+    return torch.tensor([float(each) for each in numbers], dtype=torch.float64)
+
+
+def _divide(total: Tensor) -> Tensor:
+    return total[0] / total[1]
+
+
+def _sum_losses(loss: Callable[[Tensor, Tensor], Tensor], output: Tensor, y: Tensor) -> Tensor:
+    """Return the numerator and the denominator of the mean loss, which differs from the rows with class weights."""
+    denominator = compute_normalizer(loss, y)
+    denominator = len(y) if denominator is None else denominator
+    return _stack(float(loss(output.float(), y)) * denominator if denominator else 0.0, denominator)
+
+
+def _sum_brier_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
+    is_class = y[:, None] == torch.tensor(scored)
+    return _stack((output.softmax(dim=1)[:, scored] - is_class.double()).square().sum(), len(y))
+
+
+def _sum_confidences(output: Tensor, y: Tensor) -> Tensor:
+    """Return the sum of confidences and the right predictions in each bin, and the number of rows."""
+    confidence, predicted = output.softmax(dim=1).max(dim=1)
+    bins = (confidence * _CALIBRATION_BINS).long().clamp(max=_CALIBRATION_BINS - 1)
+    sums = [bins.bincount(each, _CALIBRATION_BINS) for each in (confidence, (predicted == y).double())]
+    return torch.cat([*sums, _stack(len(y))])
+
+
+def _compute_calibration_error(total: Tensor) -> Tensor:
+    confidences, right = total[:-1].view(2, -1)
+    return (confidences - right).abs().sum() / total[-1]
+
+
+def _count_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
+    """Return histograms (classes, 2, bins), flattened: of a class's log-odds in the other rows, and in its own."""
+    histograms = []
+    for each in scored:
+        others = output.index_fill(1, torch.tensor(each), -math.inf).logsumexp(dim=1)
+        place = ((output[:, each] - others).asinh() + _RANGE) / (2 * _RANGE)
+        bins = (place * _BINS).floor().clamp(0, _BINS - 1).long()
+        histograms.append((bins + _BINS * (y == each)).bincount(minlength=2 * _BINS))
+    return torch.cat(histograms).double()
+
+
+def _compute_auc(total: Tensor) -> Tensor:
+    """Return the mean AUC of the classes that occur; pairs within a bin count half."""
+    negatives, positives = total.view(-1, 2, _BINS).unbind(dim=1)
+    wins = (positives * (negatives.cumsum(dim=1) - negatives / 2)).sum(dim=1)
+    return (wins / (positives.sum(dim=1) * negatives.sum(dim=1))).nanmean()
+
+
+def _compute_r2(total: Tensor) -> Tensor:
+    errors, rows, squares, above, below = total
+    spread = squares - (above - below).square() / rows
+    return 1 - errors / spread if spread > 1e-9 * squares else torch.tensor(math.nan)
