@@ -24,6 +24,7 @@ from quorate.studies.leakage_report import Leakage
 from quorate.studies.privacy_audit import report as audit_report
 from quorate.volunteers import page as volunteers_page
 from tests.runs.report.runs import write_run
+from tests.runs.report.study.studies import make_study, write_study_run
 from tests.runs.report.test_diagnosis import FOUND as DIAGNOSIS
 from tests.runs.report.test_federation import write_federation
 from tests.sites.officer.homes import REFUSED, RULES, add, site_in
@@ -41,6 +42,11 @@ def run(name, folder):
 def federation(name, folder):
     write_federation(folder / name, number=3, readers={name: name}, with_trace=False)
     return write_report([folder / name], folder / "page.html").read_text()
+
+
+def study(name, folder):
+    made = write_study_run(folder / name, make_study(sites=2, terms=3, name=name), readers={name: name})
+    return write_report([made], folder / "page.html").read_text()
 
 
 def comparison(name, folder):
@@ -120,5 +126,5 @@ def volunteers(name, folder):
 
 PAGES = (
     *(run, federation, comparison, run_in_notebook, officer_training, officer_year, officer_withdrawal),
-    *(advice, attacks, sweep, sweep_in_notebook, audit, volunteers),
+    *(study, advice, attacks, sweep, sweep_in_notebook, audit, volunteers),
 )

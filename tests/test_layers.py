@@ -167,6 +167,7 @@ def test_the_report_reads_folders_only():
         "quorate.core.metrics",
         "quorate.core.terminal",
         "quorate.core.units",
+        "quorate.statistics.results",
     )
     strange = [
         (file, module)

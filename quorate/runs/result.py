@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from safetensors.torch import load_file
 from torch import Tensor, nn
@@ -15,6 +15,9 @@ from quorate.core.errors import RunError
 from quorate.core.files import typed
 from quorate.core.jsonl import read_lines
 from quorate.runs import run_folder, workloads
+
+if TYPE_CHECKING:
+    from quorate.statistics.results import Study
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,13 @@ class Run:
         return final_model.load_for_inputs(self.folder).module
 
     @property
+    def study(self) -> Study | None:
+        """The cohort, coefficients and validations that `study.json` holds; None if the run has no study."""
+        from quorate.runs.report.study.sections import load_study
+
+        return load_study(self.folder)
+
+    @property
     def report(self) -> Path:
         """The report, an HTML file that needs no network."""
         return self.folder / "report.html"
@@ -108,6 +118,10 @@ class Run:
     def _repr_html_(self) -> str:
         from quorate.runs.report.sketch import sketch
 
+        if (study := self.study) is not None and study.regression is not None:
+            from quorate.runs.report.study.sections import sketch_regression
+
+            return sketch_regression(study, study.regression)
         return sketch(repr(self).splitlines(), self.metrics, "rounds" if self.facts.get("federated") else "steps")
 
 

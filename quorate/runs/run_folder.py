@@ -9,6 +9,7 @@ Files:
     parameters.safetensors: the trained parameters and buffers by their names, as in a state dict.
     parameters-RANK.safetensors: those of another party, if organisations with different columns trained the model.
     report.html: the report, which needs no network.
+    performance.csv: the measures of a study, by design and site; `site` is empty for all sites together.
     trace.json: traffic and time of each worker; see `quorate.engines.trace`.
     checkpoints/: the last complete checkpoints, from which `quorate resume` continues; see `quorate.core.checkpoint`.
     histogram.jsonl: the distribution of updates, if [record] has `histogram`; see `quorate.runs.update_histogram`.
@@ -522,6 +523,10 @@ def write_result(
     result = result_of(folder, digest, measures, steps, trace, wall_seconds, costs, energy)
     facts = read(folder)
     result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON, "excluded") if key in facts}
+    if (folder / "study.json").exists():
+        from quorate.runs.report.study.performance_file import write_performance
+
+        write_performance(folder)
     problems, unwanted = dict(not_measured or {}), facts.get(WITHOUT_REPORT)
     problems |= {"report": unwanted} if unwanted else {}
     update(folder, {"status": "finished", "error": None, "result": result, "not_measured": problems})

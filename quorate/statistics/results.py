@@ -168,6 +168,7 @@ class Study(_Result):
         target: The outcome's column.
         event: The class that counts as the event.
         time: The column with times.
+        units: The unit of some numeric columns, by name.
     """
 
     version: Literal[1] = 1
@@ -175,6 +176,7 @@ class Study(_Result):
     target: str
     event: str | None = None
     time: str | None = None
+    units: dict[str, str] = {}
     cohort: Cohort | None = None
     survival: tuple[SurvivalCurve, ...] = ()
     regression: Regression | None = None

@@ -24,9 +24,10 @@ from quorate.runs.report.markup import Styled, macros, render
 from quorate.runs.report.run_record import RunRecord, line_names, load, names
 from quorate.runs.report.table import Cell, columns, describe_selection, results
 from quorate.runs.report.target import Target, race
-from quorate.runs.report.theme import SCRIPT, STYLE
+from quorate.runs.report.theme import SCRIPT, STUDY_STYLE, STYLE
 
 if TYPE_CHECKING:
+    from quorate.runs.report.study.sections import StudySections
     from quorate.runs.report.trade_offs import Finding
 
 FACTS = ("recipe", "task", "program", "engine", "workers", "parameters", "seed", "batching")
@@ -78,7 +79,11 @@ def written(text: str, to: Path) -> Path:
 def _page(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]) -> str:
     labels = names(records)
     runs = [_describe(record, label) for record, label in zip(records, labels, strict=True)]
-    page = partial(render_page, template="runs/report/templates/report.html", runs=runs)
+    style = Markup(STUDY_STYLE if any(run["study"] for run in runs) else "")
+    page = partial(render_page, template="runs/report/templates/report.html", runs=runs, study_style=style)
+    if len(records) == 1 and records[0].is_regression:
+        title = runs[0]["study"].title if runs[0]["study"] else f"Run of {_fact(records[0], 'recipe')}"
+        return page(title, charts=False, costs=_list_costs(records[0]))
     if len(records) == 1:
         (record,) = records
         return page(
@@ -109,8 +114,24 @@ def _describe(record: RunRecord, label: str) -> dict[str, Any]:
         "facts": {renamed.get(key, key): _fact(record, key) for key in FACTS + VERSIONS},
         "digest": record.result.parameters_sha256,
         "tables": Markup("".join(additions.tables(record))),
-        "pictures": _pictures(record),
+        "pictures": () if record.is_regression else _pictures(record),
+        "study": _render_study(record),
     }
+
+
+def _render_study(record: RunRecord) -> StudySections | None:
+    if not (record.folder / "study.json").exists():
+        return None
+    from quorate.runs.report.study.sections import render_sections  # imports torch
+
+    return render_sections(record)
+
+
+def _list_costs(record: RunRecord) -> dict[str, str]:
+    """Return what a regression has cost, by name."""
+    result = record.result
+    found = {"rounds": units.count(result.steps), "bytes sent": units.size(result.bytes)}
+    return found | {"wall time": units.seconds(result.wall_seconds)}
 
 
 def _summary(record: RunRecord) -> str:

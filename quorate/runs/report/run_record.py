@@ -133,6 +133,11 @@ class RunRecord:
         return self.facts.get("federated") is True
 
     @property
+    def is_regression(self) -> bool:
+        """Whether it has fitted a regression, which has no learning curves."""
+        return self.facts.get("program") == "regression"
+
+    @property
     def virtual(self) -> bool:
         """Whether its seconds are those of the simulator's clock."""
         return self.facts.get("engine") == "simulator"

@@ -45,12 +45,17 @@ def _variables(dark: bool) -> str:
     return " ".join(f"--{name[1:]}: {DARK[name] if dark else name};" for name in DARK)
 
 
-_STYLE, _SCRIPT = (
-    (Path(__file__).with_name("templates") / name).read_text(encoding="utf-8") for name in ("page.css", "page.js")
+_STYLE, _STUDY_STYLE, _SCRIPT = (
+    (Path(__file__).with_name("templates") / name).read_text(encoding="utf-8")
+    for name in ("page.css", "study.css", "page.js")
 )
 STYLE = (
     f":root {{ color-scheme: light dark; {_variables(dark=False)} }}\n"
     f"@media screen and (prefers-color-scheme: dark) {{ :root {{ {_variables(dark=True)} }} }}"
     f"\n{themed(_STYLE)}"
 )
+STUDY_STYLE = themed(_STUDY_STYLE) + "".join(
+    f'.study [{paint}="{colour}"] {{ {paint}: {themed(colour)}; }}\n' for colour in DARK for paint in ("fill", "stroke")
+)
+"""What a page with a study adds. Its figures have the light colours in attributes, as the files to save need them."""
 SCRIPT = f"const DARK = {json.dumps(DARK)};\n{_SCRIPT}"

@@ -80,4 +80,5 @@ def _readers(record: RunRecord) -> str:
         return ""
     used = [len(each.fates["accepted"]) for each in rounds(record.folder)]
     notes = [f"The smallest of {len(used)} rounds had {min(used)} updates."] if used else []
-    return str(macros().table_section("Who could read what", (), parties.items(), notes, "text"))
+    rows = [(party, macros().prose(learns)) for party, learns in parties.items()]
+    return str(macros().table_section("Who could read what", (), rows, notes, "text"))

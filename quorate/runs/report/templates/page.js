@@ -50,6 +50,7 @@ function draw(plot) {
     name: "svg", title: "Download plot as an SVG", icon: Plotly.Icons.disk,
     click: (drawn) => download(drawn).catch(() => plain(drawn)),
   };
+  plot.style.setProperty("--drawn", plot.clientWidth);
   Plotly.newPlot(plot, figure.data, figure.layout, {
     responsive: true, displaylogo: false, displayModeBar: plot.classList.contains("stacked") ? false : "hover",
     toImageButtonOptions: {scale: 3, filename: name},

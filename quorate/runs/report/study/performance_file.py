@@ -1,0 +1,41 @@
+"""`performance.csv`: all measures of a study with all their digits, one in each row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from quorate.runs.report.page import written
+from quorate.runs.report.study.measures import list_measures, name_site, sort_validations
+from quorate.runs.report.study.sections import load_study
+from quorate.runs.report.table_file import csv_text
+from quorate.statistics.results import Study
+
+FILE = "performance.csv"
+COLUMNS = ("design", "site", "rows", "events", "measure", "estimate", "lower", "upper", "note")
+
+
+def write_performance(run: Path) -> None:
+    """Write the file into a run's folder, if its study has a validation."""
+    study = load_study(run)
+    if study is not None and study.validations:
+        written(csv_text([COLUMNS, *_list_rows(study)]), run / FILE)
+
+
+def _list_rows(study: Study) -> Iterator[tuple[object, ...]]:
+    """Yield the rows. `site` is empty for all sites together, and a withheld value is an empty cell."""
+    for validation in sort_validations(study):
+        named = [("", validation.pooled)]
+        named += [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
+        names = list_measures(each for _, each in named)
+        for site, found in named:
+            for name in names:
+                value = found.measures.get(name)
+                numbers = (
+                    (None, None, None, found.note) if value is None else (value.value, value.lower, value.upper, "")
+                )
+                yield validation.design, site, found.rows, found.events, name, *numbers
+        for number, gain in sorted(validation.gains.items()):
+            value, note = gain.difference, f"{gain.verdict}: {gain.note}" if gain.note else gain.verdict
+            numbers = (None, None, None, note) if value is None else (value.value, value.lower, value.upper, note)
+            yield validation.design, name_site(study, number), None, None, f"{gain.measure}_gain", *numbers

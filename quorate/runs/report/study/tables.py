@@ -1,0 +1,58 @@
+"""Tables of a study, divided so that each fits the width of a page."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+Text = tuple[str, str]
+"""A main text, and a smaller one that explains it or gives its interval."""
+
+
+@dataclass(frozen=True)
+class Row:
+    """A row of a table. A "heading" has no cells, and a "member" is indented below it."""
+
+    label: Text
+    cells: Sequence[Text] = ()
+    kind: Literal["plain", "heading", "member", "total"] = "plain"
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table whose first column holds the labels of its rows.
+
+    Args:
+        corner: The heading of that column.
+        heads: The headings of the other columns.
+    """
+
+    caption: str
+    corner: str
+    heads: Sequence[Text]
+    rows: Sequence[Row]
+
+    def split(self, most: int) -> list[Table]:
+        """Return tables of similar width with at most so many columns besides the labels; [] without columns."""
+        number = math.ceil(len(self.heads) / most)
+        parts = [slice(len(self.heads) * i // number, len(self.heads) * (i + 1) // number) for i in range(number)]
+        return [
+            Table(
+                f"{self.caption} ({i} of {number})" if number > 1 else self.caption,
+                self.corner,
+                self.heads[part],
+                [replace(row, cells=row.cells[part]) for row in self.rows],
+            )
+            for i, part in enumerate(parts, start=1)
+        ]
+
+
+def group_notes(notes: Sequence[tuple[str, str]]) -> list[str]:
+    """Return each note once, after the labels of the rows that have it."""
+    labels = dict[str, list[str]]()
+    for label, note in notes:
+        if note:
+            labels.setdefault(note, []).append(label)
+    return [f"{', '.join(names)}: {note.rstrip('.')}." for note, names in labels.items()]

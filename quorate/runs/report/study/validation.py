@@ -1,0 +1,135 @@
+"""The quality of predictions: pooled and by site, for each design, and the gain of each site from federating."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from quorate.core.units import NOTHING, count
+from quorate.runs.report.study.curves import draw_calibration, draw_roc
+from quorate.runs.report.study.drawing import Drawing, build_linear_axis
+from quorate.runs.report.study.forest import Forest, ForestRow, join_interval, list_ends
+from quorate.runs.report.study.measures import (
+    DESIGNS,
+    choose_main_measure,
+    find_measure,
+    list_measures,
+    name_design,
+    name_site,
+    sort_validations,
+)
+from quorate.runs.report.study.numbers import WITHHELD, format_percent
+from quorate.runs.report.study.tables import Row, Table, Text, group_notes
+from quorate.statistics.results import Performance, Study, Validation
+
+ALL_SITES = "All sites"
+VERDICTS = {"better": "yes", "worse": "no", "can't tell": "can't tell"}
+_MEASURES = 4  # columns that fit on A4
+
+
+@dataclass(frozen=True)
+class ValidationSection:
+    """What the report shows of one design.
+
+    Args:
+        figures: The curves with their captions.
+        forest: The main measure by site.
+        tables: The other measures by site.
+    """
+
+    title: str
+    meaning: str
+    figures: Sequence[tuple[Drawing, str]]
+    forest: Forest | None
+    tables: Sequence[Table]
+    notes: Sequence[str]
+
+
+def build_overview(study: Study) -> list[Table]:
+    """Return the measures of all sites together, with a column for each design."""
+    validations = sort_validations(study)
+    pooled = [each.pooled for each in validations]
+    rows = [
+        Row((title, ""), [(count(value), "") for value in values])
+        for title, values in (("Rows", [each.rows for each in pooled]), ("Events", [each.events for each in pooled]))
+        if any(value is not None for value in values)
+    ]
+    for name in list_measures(pooled):
+        measure = find_measure(name)
+        rows.append(Row((measure.heading, measure.meaning), [_format(each, name) for each in pooled]))
+    heads = [(name_design(each), "") for each in validations]
+    return Table("All sites together, with 95% confidence intervals", "Measure", heads, rows).split(_MEASURES)
+
+
+def describe_thresholds(study: Study) -> list[str]:
+    """Return from which probability on a row is predicted to have the event."""
+    found = sorted({each.threshold for each in study.validations if each.threshold is not None})
+    shares = " or ".join(map(format_percent, found))
+    return [f"A row is predicted to have the event from a probability of {shares} on."] if found else []
+
+
+def build_section(study: Study, validation: Validation) -> ValidationSection:
+    """Return the curves of all sites together, and the measures of each site."""
+    title, pooled, figures = name_design(validation), validation.pooled, []
+    if pooled.roc:
+        figures.append((draw_roc(pooled, title), "ROC curve of all sites together. The dashed line is chance."))
+    if pooled.calibration:
+        caption = (
+            "Calibration in groups of similar predictions, with 95% confidence intervals. The dashed line is ideal."
+        )
+        figures.append((draw_calibration(pooled, title, "brier" in pooled.measures or bool(pooled.roc)), caption))
+    named = [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
+    main, forest, tables = choose_main_measure(validation), None, []
+    if named and main is not None:
+        forest = _build_forest(validation, named, main)
+        others = [name for name in list_measures(validation.by_site.values()) if name != main]
+        rows = [Row((site, ""), [_format(each, name) for name in others]) for site, each in named]
+        heads = [(find_measure(name).heading, "") for name in others]
+        tables = Table("Other measures by site, with 95% confidence intervals", "Site", heads, rows).split(_MEASURES)
+    notes = group_notes([(site, each.note) for site, each in [(ALL_SITES, pooled), *named]])
+    cells = [cell for row in (forest.rows if forest else ()) for cell in row.cells]
+    if WITHHELD in cells + [cell[0] for table in tables for row in table.rows for cell in row.cells]:
+        notes.insert(0, f"{WITHHELD} Withheld because it rests on too few people, or not defined for these rows.")
+    return ValidationSection(title, DESIGNS[validation.design][1], figures, forest, tables, notes)
+
+
+def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance]], name: str) -> Forest:
+    measure, has_events = (
+        find_measure(name),
+        any(each.events is not None for _, each in [*named, ("", validation.pooled)]),
+    )
+
+    def build_row(site: str, found: Performance, is_total: bool = False) -> ForestRow:
+        counts = (found.rows, found.events) if has_events else (found.rows,)
+        cells = (*(WITHHELD if each is None else count(each) for each in counts), join_interval(_format(found, name)))
+        return ForestRow(site, cells, found.measures.get(name), "total" if is_total else "plain")
+
+    rows = [*(build_row(*each) for each in named), build_row(ALL_SITES, validation.pooled, is_total=True)]
+    ends = list_ends(rows) + ([] if measure.chance is None else [measure.chance])
+    first = "Site left out" if validation.design == "leave_one_site_out" else "Site"
+    heads = (first, "Rows", *["Events"] * has_events, f"{measure.heading} (95% CI)")
+    axis = build_linear_axis(ends, percent=measure.form == "share")
+    title = f"{measure.heading} by site, {name_design(validation).lower()}"
+    return Forest(title, heads, rows, axis, measure.heading, measure.chance)
+
+
+def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]]:
+    """Return the plot of each site's difference between the federated model and its own, and the footnotes."""
+    named = [(name_site(study, number), gain) for number, gain in sorted(validation.gains.items())]
+    names = {gain.measure for _, gain in named}
+    rows = []
+    for site, gain in named:
+        measure = find_measure(gain.measure)
+        text = NOTHING if gain.difference is None else join_interval(measure.format(gain.difference))
+        detail = measure.title if len(names) > 1 else ""
+        rows.append(ForestRow(site, (VERDICTS[gain.verdict], text), gain.difference, detail=detail))
+    measure = find_measure(names.pop() if len(names) == 1 else "the measure")
+    axis = build_linear_axis([0.0, *list_ends(rows)], percent=measure.form == "share")
+    heads = ("Site", "Worth it?", f"Difference in {measure.title} (95% CI)")
+    title = f"Gain from federating, {name_design(validation).lower()}"
+    forest = Forest(title, heads, rows, axis, "Federated minus own model", 0.0)
+    return forest, group_notes([(site, gain.note) for site, gain in named])
+
+
+def _format(performance: Performance, name: str) -> Text:
+    return find_measure(name).format(performance.measures[name]) if name in performance.measures else (WITHHELD, "")

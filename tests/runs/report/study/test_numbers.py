@@ -1,0 +1,33 @@
+"""Numbers are printed as journals do."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.runs.report.study.numbers import format_number, format_p, format_percent, format_ratio
+from quorate.statistics.results import Estimate
+
+
+def test_p_values_are_never_0_or_1():
+    values = (0.0, 0.00099, 0.0012, 0.0496, 0.0996, 0.234, 0.999)
+    assert list(map(format_p, values)) == ["<0.001", "<0.001", "0.001", "0.050", "0.10", "0.23", ">0.99"]
+
+
+def test_a_percentage_is_0_or_100_only_if_the_share_is():
+    assert list(map(format_percent, (0, 1e-5, 0.5532, 0.99999, 1))) == ["0.0%", "<0.1%", "55.3%", ">99.9%", "100.0%"]
+
+
+def test_zero_has_no_sign():
+    assert format_number(-0.0001, 2) == "0.00"
+
+
+@pytest.mark.parametrize(
+    ("numbers", "expected"),
+    [
+        ((1.00312, 1.00041, 1.00583), ("1.0031", "1.0004 to 1.0058")),
+        ((0.1234, 0.0456, 0.3321), ("0.12", "0.046 to 0.33")),
+        ((12.345, 1.234, 123.45), ("12.3", "1.23 to 123")),
+    ],
+)
+def test_a_ratio_has_the_digits_that_tell_it_from_the_ends_of_its_interval(numbers, expected):
+    assert format_ratio(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected
