@@ -152,7 +152,7 @@ def table(
         ),
         l2=l2,
         settled={"features": stored, "l2": l2},
-        notes=[*([] if is_released else notes), *loaded.notes],
+        notes=[*loaded.notes[:-1], *([] if is_released else notes), *loaded.notes[-1:]],
         read_rows=TableReader(source, loaded.features, file, roles, decision),
         records=TaskRecords(
             schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter, owner_names=owners

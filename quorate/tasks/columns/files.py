@@ -222,6 +222,18 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     return Table(table.path, columns, lambda row: table.place(int(kept[row])), table.point, notes, origins)
 
 
+def clean_codes(cells: Cells) -> Cells:
+    """Return the cells of categories that were read as codes, with their missing values; `250.0` stays as it is.
+
+    If all are whole numbers, and a file has both `1` and `1.0`, it mixes notations: then all lose their decimals.
+    """
+    text = cleaned(cells.text)
+    markers, names = cells.text.set(text.is_not_null(), None), text.drop_nulls().unique()
+    if names.str.contains(r"^-?\d+(\.0)?$").all() and names.str.strip_suffix(".0").n_unique() < len(names):
+        text = text.str.strip_suffix(".0")
+    return Cells(text, cells.numbers, cells.dates, markers if markers.null_count() < len(markers) else None)
+
+
 def _clean(cells: Cells, is_code: bool) -> Cells:
     """Return cells as `_parse_cells` does, with the markers of missing values, which may turn out to be categories."""
     found = _parse_cells(cells, is_code)

@@ -155,7 +155,7 @@ class _Reader:
             given = pl.Series(self.settings.missing, dtype=pl.String)
             missing = cells.written().is_in(given.to_list())
             is_old = is_old_reading() or get_split_options().is_old
-            if self.settings.kind not in ("category", "key", "text") and not is_old:
+            if self.settings.kind not in ("key", "text") and not is_old:
                 missing |= _without_zeros(cells.written()).is_in(_without_zeros(given).to_list())
             if cells.numbers is not None:  # whose last zeros are not known
                 missing |= cells.numbers.is_in(read_numbers(given, ".").values.drop_nulls().to_list())

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normal
-from quorate.tasks.columns.files import read, report_failures
+from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import Column, decided
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
@@ -119,6 +119,7 @@ def read_rows(
     trained_on: str | Sequence[str] = (),
     literal: bool = False,
     only_needed: bool = False,
+    keeps_codes: bool = False,
 ) -> Rows:
     """Read one or several files with the same columns.
 
@@ -134,6 +135,7 @@ def read_rows(
         trained_on: the names of the files in `new_for` on which the model was trained.
         literal: `names` is the name of one file, even if it looks like a pattern.
         only_needed: other columns than the needed ones are left out, so that files may differ in them.
+        keeps_codes: see `read_columns`.
 
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
@@ -155,6 +157,7 @@ def read_rows(
             site=site,
             partly=new_for is not None,
             texts=texts,
+            keeps_codes=keeps_codes,
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [f"{path.name}: {note}" for note in table.notes]
@@ -194,6 +197,7 @@ def read_columns(
     partly: bool = False,
     texts: Sequence[str] = (),
     is_optional: Callable[[str], bool] = lambda name: False,
+    keeps_codes: bool = False,
 ) -> tuple[Table, ByName[Column]]:
     """Read a file; return its table, and the columns by their common names.
 
@@ -206,6 +210,8 @@ def read_columns(
         partly: the file may lack columns that are needed, or described in the settings.
         texts: columns that hold texts, whatever they look like, unless the settings describe them.
         is_optional: whether the file may lack a column that the settings describe, which is noted.
+        keeps_codes: whether numbers stay as they are written in columns that the settings call categories, so that
+            `250.1` and `250.10` are two.
 
     Raises:
         DataError: if the file can't be read, or lacks a column.
@@ -218,9 +224,15 @@ def read_columns(
     own = {name: each.model_copy(update={"kind": (needed or {})[name] or each.kind}) for name, each in own.items()}
     written = {normal(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
     is_other_written = needed is not None and others == "key"
+    codes = {normal(each.source or name) for name, each in settings.items() if keeps_codes and _holds_codes(each)}
+    codes |= {
+        normal(name) for name, each in settings.items() if _is_place(each.source) and normal(each.source or "") in codes
+    }
+    written |= dict.fromkeys(codes, True)
     read_table = read if gate is None else partial(read_guarded, gate)
     with use_old_reading(is_old_reading() and not partly):  # new rows come from a visible sheet, for every model
         table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
+    table.columns.update({name: clean_codes(cells) for name, cells in table.columns.items() if normal(name) in codes})
     if gate is not None:
         _require_common_names(own, settings)
     own, settings = _prefer_headings(own, table), _prefer_headings(settings, table)
@@ -230,6 +242,8 @@ def read_columns(
         if lacking := list(filter(is_optional, lacking)):
             table.notes.append(f"has no column {', '.join(f'`{name}`' for name in lacking)}, which {site} describes")
             settings = {name: each for name, each in settings.items() if name not in lacking}
+    if set(table.columns) <= {each.source for each in settings.values()}:  # the owner has named all columns
+        table.notes[:] = [note for note in table.notes if not note.startswith("the table has no header")]
     settings = as_texts | dict(settings)
     if partly:
         own = {name: each for name, each in own.items() if table.columns.has(each.source or name)}
@@ -249,12 +263,19 @@ def read_columns(
     return table, columns
 
 
+def _holds_codes(settings: ColumnSettings) -> bool:
+    return settings.kind == "category" and not settings.values
+
+
+def _is_place(source: str | None) -> bool:
+    return source is not None and re.fullmatch(r"column \d+", source) is not None
+
+
 def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> dict[str, ColumnSettings]:
     """Return settings in which columns that are described by their places go by their names, if a table has these."""
 
     def has_heading(name: str, source: str | None) -> bool:
-        is_place = source is not None and re.fullmatch(r"column \d+", source) and not table.columns.has(source)
-        return bool(is_place) and table.columns.has(name)
+        return _is_place(source) and not table.columns.has(source or "") and table.columns.has(name)
 
     return {
         name: each.model_copy(update={"source": None}) if has_heading(name, each.source) else each

@@ -37,6 +37,7 @@ class Loaded:
         without_target: The number of rows without a target, by owner.
         not_selected: The number of rows that don't meet the conditions, by owner.
         splitter: Makes further splits; None for old runs, and without data.
+        notes: What was assumed or left out; the last one is a summary.
     """
 
     stored_features: Sequence[Feature]

@@ -49,6 +49,7 @@ class TableReader:
             source.site,
             new_for=source.data or path.parent,
             trained_on=self.file if source.data else (),
+            keeps_codes=not source.is_old,
         )
         with source.reading():
             found = encode_new_rows(read, self.features, self.roles)

@@ -159,7 +159,16 @@ def select_rows(
 def _read(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
     """Read all columns. If that fails and the recipe lists its predictors, read only the columns that it names."""
     group = (roles.group,) if roles.group and not is_person_of_site(roles.group) else ()
-    read = partial(read_rows, source.data, files, source.sheet, source.encoding, source.site, texts=group)
+    read = partial(
+        read_rows,
+        source.data,
+        files,
+        source.sheet,
+        source.encoding,
+        source.site,
+        texts=group,
+        keeps_codes=not source.is_old,
+    )
     try:
         return read()
     except DataError as error:

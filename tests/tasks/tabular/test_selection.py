@@ -65,7 +65,9 @@ def test_a_target_is_read_as_its_owner_means(tmp_path):
     assert any("if they are the codes" in note for note in load(tmp_path, frame).notes)
     assert len(load(tmp_path, categories={"sick": ["250.0", "401.9", "428.0"]}).records.schema.target.categories) == 3
     (tmp_path / "site.toml").write_text('[columns.sick]\nkind = "category"\n')
-    assert len(load(tmp_path).records.schema.target.categories) == 3
+    assert load(tmp_path).records.schema.target.categories == ("250.0", "401.9", "428.0")
+    codes = FRAME.with_columns(sick=pl.Series(["250.1", "250.10", "?", "250.1"] * 25))
+    assert load(tmp_path, codes, test=0).train.y.bincount().tolist() == [50, 25]
     (tmp_path / "site.toml").write_text('[columns.sick]\nkind = "number"\n')
     assert load(tmp_path, FRAME.with_columns(sick=pl.int_range(100) % 4)).train.y.is_floating_point()
 
