@@ -53,7 +53,7 @@ def test_a_table_gets_the_labels_of_plain_predict(protocol, folder, identities, 
 
     monkeypatch.setattr(federation, "take_part", take_part)
     assert call(monkeypatch, "predict", folder / "run", table, "--data", folder / "owner") == 0
-    plain = [line.rsplit(",", 1)[0] for line in capsys.readouterr().out.split()]
+    plain = [",".join(line.split(",")[:2]) for line in capsys.readouterr().out.split()]
     assert (
         call(monkeypatch, "federation", "predict", folder / "c0.json", "--inputs", table, "--protocol", protocol.value)
         == 0
