@@ -38,6 +38,9 @@ from quorate.runs.privacy_ledger import LEDGER, charge_before, path_of
 from quorate.runs.recipe.recipe import Recipe, resolve
 
 if TYPE_CHECKING:
+    from quorate.tasks.columns import ByName
+    from quorate.tasks.columns.encoding import Feature
+    from quorate.tasks.columns.kinds import Column
     from quorate.tasks.columns.shared import SharedColumn
 
 Log = Callable[[str], None]
@@ -50,6 +53,7 @@ _PAUSE = 0.3  # seconds between two questions
 _SILENT = 5.0  # seconds without an answer, after which a client says so
 _UNANSWERED = 3  # questions after which a client is one of a version that compares nothing
 _REFUSING = 2.0  # seconds for which clients learn why they don't fit together
+_UNREADABLE = "can't read its table, or lacks a column that the recipe names"
 _WAITING = ("cohort", "quorum", "deadline", "gathering", "patience")
 """Settings of [program] that the short runs share with the training."""
 
@@ -88,12 +92,12 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
 
     privacy, noise = recipe.privacy, deviation(recipe, len(columns))
     task = {"name": _NOISY_COUNTS, "deviation": noise} if noise else {"name": _COUNTS}
-    program = {key: each for key, each in recipe.tables["program"].items() if key in _WAITING}
+    program = {key: each for key, each in recipe.tables["program"].items() if key in _WAITING and each is not None}
     whole: dict[str, Any] = {
         "seed": recipe.seed,
         "workers": recipe.workers,
         "task": {**task, "task": dict(recipe.tables["task"]), "columns": list(columns)},
-        "program": {"name": "federated", "rounds": 1, "batch": "full", **program},
+        "program": {"name": "federated", "rounds": 1, "batch": "full", "cohort": _count_sites(recipe), **program},
         "optimizer": {"name": "sgd", "lr": 1.0},
         "comparison": {"clients": 0},
         "record": {"evaluate": 0},
@@ -107,6 +111,11 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
         if find_proofs(recipe.exchange) is not None:  # counts are no training, of which there could be a proof
             whole["privacy"]["secure_aggregation"] = True
     return resolve(whole, f"{recipe.name}-columns", recipe.folder)
+
+
+def _count_sites(recipe: Recipe) -> int:
+    """Return the number of sites that agree: those of a round, or all if the program has no `cohort`."""
+    return int(recipe.tables["program"].get("cohort") or recipe.workers)
 
 
 def is_counting(recipe: Recipe) -> bool:
@@ -144,10 +153,11 @@ async def agree(
     """
     from quorate.tasks.columns.counting import settled
     from quorate.tasks.columns.deviations import LEAST_SITES
+    from quorate.tasks.columns.omissions import list_omissions, require_named_columns
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refined, sharpen
     from quorate.tasks.tabular.agreement import complete_settings
 
-    wanted, sites = int(recipe.tables["program"]["cohort"]), _Sites(recipe, identity, log)
+    wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
     deviation(recipe, 0)  # or say now that sites can't agree
     clients = [str(client) for client in range(recipe.workers)]
     charge_before(recipe, path_of(recipe, identity.folder), clients, charges(recipe, clients))
@@ -182,14 +192,14 @@ async def agree(
                 break
     for note in notes:
         log(Problem(note))
-    before = [each.name for each in columns]
     try:
-        columns = refined(columns, counts, noise(columns))
+        columns, first = refined(columns, counts, noise(columns)), columns
+        require_named_columns(first, columns, None if noise(first) else counts, recipe.tables["task"])
     except QuorateError as error:
         async with sites.listening(address):
             await sites.refuse(error)
         raise
-    for hidden in [name for name in before if name not in {each.name for each in columns}]:
+    for hidden in [each.name for each in first if each.name not in {kept.name for kept in columns}]:
         log(Problem(f"left out column `{hidden}`: noise hides its range, as the sites have too few rows"))
     counts = await total(columns)
     for _ in range(0 if noise(columns) else RECOUNTS):  # with noise, each count is charged
@@ -207,6 +217,8 @@ async def agree(
         raise problem
     for name in hidden_scales:
         log(Problem(f"column `{name}` only tells whether a row has its most frequent number: noise hides the others"))
+    for note in list_omissions(columns, counts, noise(columns)):
+        log(Problem(note))
     log(f"agreed on {len(found['features'])} columns: {', '.join(each['name'] for each in found['features'])}"[:500])
     return recipe.with_task(found), address
 
@@ -254,6 +266,10 @@ class _Sites:
 
         if question.compared is None or not question.compared.ends:
             self._columns[number] = [SharedColumn.model_validate(each) for each in question.own]
+        elif not question.own:
+            name = self._identity.registry.clients[number].name
+            self._log(Problem(f"client `{name}` ({number}) {_UNREADABLE}; it can join again with corrected data"))
+            return Answer(state="wait")
         self._asked[number] += 1
         if self._answer.task:
             if question.comparison == self.comparison:
@@ -275,6 +291,7 @@ class _Sites:
             QuorateError: if their data don't fit together; the clients are informed.
         """
         from quorate.tasks.columns import normal
+        from quorate.tasks.columns.encoding import format_value
         from quorate.tasks.columns.shared import merged
 
         self._answer = Answer(state="wait")
@@ -282,7 +299,8 @@ class _Sites:
         try:
             task, owners = self._recipe.tables["task"], [self._columns[number] for number in sorted(self._columns)]
             has_classes = normal(task.get("target", "")) in map(normal, task.get("categories") or ())
-            return merged(owners, deviation(self._recipe, 1) > 0, has_classes)
+            event = None if task.get("event") is None else format_value(task["event"])
+            return merged(owners, deviation(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
         except QuorateError as error:
             await self.refuse(error)
             raise
@@ -335,7 +353,8 @@ async def agreed(
         QuorateError: if this client's data can't be read, or don't fit those of the others.
     """
     from quorate.tasks.columns.counting import own_columns
-    from quorate.tasks.columns.deviations import deviations
+    from quorate.tasks.columns.deviations import deviations, list_suspect_columns
+    from quorate.tasks.columns.omissions import list_merged_categories
 
     def charge() -> None:
         """Charge this client for a release of counts."""
@@ -343,9 +362,15 @@ async def agreed(
         charge_before(recipe, home / LEDGER, number, cost := charges(recipe, number, 1))
         gate.note_noise(cost)
 
-    columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
-    charge()
-    shared = gate.release_columns(columns, target, partial(told, recipe, columns, target))
+    try:
+        columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
+        charge()
+        shared = gate.release_columns(columns, target, partial(told, recipe, columns, target))
+    except DataError:
+        if gate is OPEN_GATE:  # a site with rules reports its errors itself
+            with suppress(QuorateError):
+                await ask(identity, Question(own=(), compared=Compared(why=_UNREADABLE, ends=True)), recipe.federation)
+        raise
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     last, counted, left_out, log_once = time.monotonic(), None, "", [log]
@@ -367,6 +392,10 @@ async def agreed(
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
+            if recipe.federation.compare_data and not question.comparison:
+                report(list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log)
+            for note in list_merged_categories(columns, _read_features(columns, answer)[:-1]):
+                log(Problem(note))
             *used, target = (each["name"] for each in answer.task["features"])
             log(f"predicts `{target}` from {len(used)} columns that all sites have")
             return replace(recipe.with_task(answer.task), old_splits=recipe.old_splits or answer.why == _OLD_SPLITS)
@@ -387,6 +416,17 @@ async def agreed(
             last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)
+
+
+def _read_features(columns: ByName[Column], answer: Answer) -> list[Feature]:
+    """Return the settled features that are valid and that this client has; loading the task refuses the others."""
+    from quorate.tasks.columns.encoding import Feature
+
+    found = list[Feature]()
+    for each in answer.task["features"]:
+        with suppress(ValueError):
+            found.append(Feature.model_validate(each))
+    return [each for each in found if columns.has(each.name)]
 
 
 async def _end(identity: ClientIdentity, question: Question, recipe: Recipe) -> None:

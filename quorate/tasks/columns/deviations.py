@@ -6,6 +6,7 @@ at least two of them.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -15,7 +16,7 @@ import numpy as np
 
 from quorate.tasks.columns import ByName, normal
 from quorate.tasks.columns.description import day
-from quorate.tasks.columns.encoding import HOLDS, as_text
+from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
 from quorate.tasks.columns.settings import meanings, to_write, toml_key
 from quorate.tasks.columns.shared import LEAST, SharedColumn, counts, parts, quantiles
@@ -27,6 +28,8 @@ _LEAST_ROWS = 20  # that are compared
 _OFTEN = 0.05  # share of the rows with a category, from which on it is no exception
 _STRANGE = 0.2  # share of numbers that the others don't have at all
 _MISSING = 0.3  # difference of the shares of missing values
+_HEAP = 0.02  # share of the rows with one number far from all others, from which on it may be a code
+_LARGE_HEAP = 0.3  # the same for any number, above the others' share
 _SHOWN = 5  # categories in a message
 
 
@@ -50,7 +53,8 @@ def mixed(sites: Iterable[Sequence[SharedColumn]]) -> dict[str, dict[str, int]]:
     """Return how many sites have a column of each kind, for columns that are not of one kind everywhere."""
     found, names = dict[str, Counter[str]](), dict[str, str]()
     for each in chain.from_iterable(sites):
-        found.setdefault(names.setdefault(normal(each.name), each.name), Counter())[each.kind] += 1
+        if not each.edges:  # else the site's column is empty, and so of every kind
+            found.setdefault(names.setdefault(normal(each.name), each.name), Counter())[each.kind] += 1
     return {name: dict(kinds) for name, kinds in found.items() if len(kinds) > 1}
 
 
@@ -96,6 +100,51 @@ def deviations(
     return found
 
 
+def list_suspect_columns(columns: ByName[Column], features: Sequence[Feature], where: str) -> list[Difference]:
+    """Return what a site can see without the others' counts: columns of one number, or with a code for a missing one.
+
+    Args:
+        features: the columns on which the sites have agreed; each of them varies, or has missing values.
+    """
+    found = list[Difference]()
+    for each in features:
+        column = columns[each.name]
+        if column.kind in ("number", "date") and len(numbers := column.values.drop_nulls().to_numpy()) >= _LEAST_ROWS:
+            if numbers.min() < numbers.max():
+                found += _find_code(column, numbers, where)[:1]
+            elif not each.missing or numbers[0] != each.center:
+                found.append(_describe_heap(column, numbers, numbers[0], "", where))
+    return found
+
+
+def _find_code(column: Column, numbers: np.ndarray, where: str) -> list[Difference]:
+    """Find a frequent smallest or largest number that is far from all others, such as 0 or 999 for "not measured"."""
+    found = list[Difference]()
+    for value in (numbers.min(), numbers.max()):
+        rest = numbers[numbers != value]
+        if len(numbers) - len(rest) < max(LEAST, _HEAP * len(numbers)) or len(rest) < _LEAST_ROWS:
+            continue
+        gap = np.abs(rest - value).min()
+        if len(np.unique(rest)) > FEW:
+            is_far = gap > np.ptp(np.quantile(rest, [0.25, 0.75]))
+        else:
+            is_far = gap > np.ptp(rest) > 0 and re.fullmatch(r"-?9+", f"{value:g}") is not None
+        found += [_describe_heap(column, numbers, value, ", far from all other values", where)] if is_far else []
+    return found
+
+
+def _describe_heap(column: Column, numbers: np.ndarray, value: float, more: str, where: str) -> Difference:
+    rows, text = int((numbers == value).sum()), day(value) if column.kind == "date" else f"{value:g}"
+    is_constant = rows == len(numbers)
+    return Difference(
+        f"`{column.name}` has {'a single value' if is_constant else 'one value very often'}",
+        f"your `{column.name}` is {text} in {'all' if is_constant else f'{rows:,} of'} {len(numbers):,} rows with a"
+        f" value{more}",
+        "if that stands for a missing value, " + to_write(f'missing = ["{text}"]', column.name, where),
+        "odd",
+    )
+
+
 def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Difference]:
     """Compare what a column holds: `Ja` and `Nein` here may be the others' 1 and 0."""
     if kinds.get(column.kind, 0) != 1:  # another site has the same
@@ -115,7 +164,7 @@ def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Di
 def _numbers(
     column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
-    """Compare numbers or dates: their unit, their median, and numbers that the others don't have."""
+    """Compare numbers or dates: their unit, heaps, their median, and numbers that the others don't have."""
     if min(mine[:-1].sum(), others[:-1].sum()) < _LEAST_ROWS:
         return
     name, numbers = agreed.name, column.values.drop_nulls().to_numpy()
@@ -130,6 +179,16 @@ def _numbers(
             is_unit = max(factor, 1 / factor) >= OTHER_UNIT
             hint = to_write(f"factor = {_conversion(1 / factor)}", name, where)
             yield Difference(public, problem, hint, "unlikely" if is_unit else "odd")
+    yield from _find_code(column, numbers, where)
+    values, rows = np.unique(numbers, return_counts=True)
+    mode = values[rows.argmax()]
+    their_share = others[np.searchsorted(agreed.edges, mode, side="right")] / others[:-1].sum()
+    if len(values) == 1:  # few rows lack a rare value by chance
+        is_heap = (1 - their_share) * len(numbers) >= LEAST
+    else:
+        is_heap = len(values) > FEW and rows.max() / len(numbers) - their_share >= _LARGE_HEAP
+    if is_heap:
+        yield _describe_heap(column, numbers, mode, f"; the others' in at most {their_share:.0%}", where)
     strange = np.where(others[:-1] == 0, mine[:-1], 0)
     has_codes = column.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
     if has_codes and strange.sum() >= _STRANGE * mine[:-1].sum():
@@ -157,6 +216,14 @@ def _categories(
     unknown = names[own & (theirs == 0) & (shares * their_rows >= LEAST)]  # few rows lack a category by chance
     lacking = names[usual & (shares == 0) & (theirs * rows >= LEAST)]
     if not len(unknown):
+        if (shares == 1).any() and (1 - theirs[shares.argmax()]) * rows >= LEAST:
+            yield Difference(
+                f"`{agreed.name}` has a single value",
+                f"your `{agreed.name}` is `{names[shares.argmax()]}` in all {rows:,} rows with a value; the others' in"
+                f" {theirs[shares.argmax()]:.0%}",
+                "check how the column was exported",
+                "odd",
+            )
         return
     problem = f"only your `{agreed.name}` has {_listed(unknown)}"
     problem += f"; the others have {_listed(lacking)}, which yours lacks" if len(lacking) else ""

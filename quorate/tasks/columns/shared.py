@@ -133,7 +133,11 @@ def _has_quantities(targets: Sequence[SharedColumn]) -> bool:
 
 
 def merged(
-    owners: Sequence[Sequence[SharedColumn]], noisy: bool = False, has_classes: bool = False
+    owners: Sequence[Sequence[SharedColumn]],
+    noisy: bool = False,
+    has_classes: bool = False,
+    predictors: Sequence[str] = (),
+    event: str | None = None,
 ) -> tuple[list[SharedColumn], list[str]]:
     """Return the columns that all owners have, of the same kind, and a note on each of the others.
 
@@ -141,20 +145,24 @@ def merged(
         owners: what each of them tells; the last column is the target.
         noisy: their counts will have noise, so that few wide ranges are better.
         has_classes: the recipe lists the classes of the target, so that any number of them are no quantities.
+        predictors: the columns that the recipe names, none of which may be left out.
+        event: the class that the recipe names as the event; it may be too rare for any owner to name it.
 
     Raises:
-        DataError: if the target is not the same, or has no two classes.
+        DataError: if the target or one of `predictors` is not the same, or the target has no two classes.
     """
     found, notes = list[SharedColumn](), list[str]()
     names = dict[str, str]()
-    for each in chain.from_iterable(owners):
-        names.setdefault(normal(each.name), each.name)
+    for name in chain((each.name for each in chain.from_iterable(owners)), predictors):
+        names.setdefault(normal(name), name)
     for name in names.values():
         own = [each for owner in owners for each in owner if normal(each.name) == normal(name)]
         kinds = {each.kind for each in own if each.edges != _NO_VALUES}
         if normal(name) == normal(owners[0][-1].name) and not has_classes and _has_quantities(own):
             kinds = {"number"}
-        if not kinds:
+        is_required = normal(name) in map(normal, predictors)
+        if not kinds and (len(own) == len(owners) or not is_required):
+            notes += [f"left out column `{name}`: it is empty at all sites"] * is_required
             continue
         if len(own) == len(owners) and len(kinds) == 1:
             (kind,) = kinds
@@ -166,14 +174,22 @@ def merged(
         where = f"{len(own)} of {len(owners)} sites have it" if len(own) < len(owners) else f"it holds {held}"
         if normal(name) == normal(owners[0][-1].name):
             raise DataError(f"column `{name}` can't be predicted: {where}", "agree on its name, and on what it holds")
+        if is_required:
+            raise DataError(
+                f"`predictors` lists `{name}`, but {where}",
+                "remove it, or let the sites write its `from`, `kind` or `values` in site.toml",
+            )
         notes.append(f"left out column `{name}`: {where}")
     target = next(each for each in found if normal(each.name) == normal(owners[0][-1].name))
+    found = [each for each in found if each is not target]
+    if event is not None and len(target.categories) == 1:
+        target = target.model_copy(update={"categories": _united([target.categories, target.categories, [event]])})
     if target.kind == "category" and len(target.categories) < 2:
         raise DataError(
             f"column `{target.name}` can't be predicted: of too few classes, some site has enough rows to name them",
             f'{target.name} = ["...", "..."] below [task.categories]',
         )
-    return [*(each for each in found if each is not target), target], notes
+    return [*found, target], notes
 
 
 def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:

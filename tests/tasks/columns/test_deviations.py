@@ -3,7 +3,8 @@ import polars as pl
 import pytest
 
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.deviations import deviations, mixed, summed
+from quorate.tasks.columns.deviations import deviations, list_suspect_columns, mixed, summed
+from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import counts, merged, shared
 
@@ -95,3 +96,35 @@ def test_no_site_learns_of_few_rows():
     total = summed(columns, sum(counts(each, columns) for each in sites))["total"]
     assert min(each for each in total if each) >= 5
     assert sum(total) > 0.95 * 50 * 3 * 6
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "problem"),
+    [
+        ("dose", np.zeros_like, "your `dose` is 0 in all 300 rows with a value; the others' in at most 0%"),
+        ("sex", np.ones_like, "your `sex` is 1 in all 300 rows"),
+        ("sick", lambda sick: np.full(300, "no"), "your `sick` is `no` in all 300 rows"),
+        ("age", lambda age: np.r_[np.zeros(30), age[30:].clip(30)], "is 0 in 30 of 300 rows with a value, far from"),
+        ("age", lambda age: np.r_[np.full(9, 999), age[9:]], "is 999 in 9 of 300 rows"),
+        ("sex", lambda sex: np.r_[np.full(20, 9), sex[20:]], "is 9 in 20 of 300 rows"),
+        ("dose", lambda dose: np.r_[np.ones(150), dose[150:]], "is 1 in 150 of 300 rows"),
+    ],
+)
+def test_a_single_value_or_a_heap_is_a_warning(name, change, problem):
+    (each,) = found(site(0, **{name: change}))
+    assert problem in each.problem
+    assert each.how == "odd"
+    assert not any(character.isdigit() for character in each.public)
+
+
+def test_without_a_comparison_a_site_still_sees_its_own_constant_column():
+    features = [Feature(name=name, kind="number") for name in ("age", "dose", "sex")]
+    assert list_suspect_columns(site(0), features, "site.toml") == []
+    (each,) = list_suspect_columns(site(0, dose=np.zeros_like), features, "site.toml")
+    assert each.hint.endswith('write missing = ["0"] below [columns.dose] in site.toml')
+
+
+def test_an_empty_column_is_of_no_other_kind():
+    empty = site(1)
+    empty["sex"] = Column("sex", "ignore", pl.Series([None] * 300, dtype=pl.String), note="empty")
+    assert mixed([shared(each, "sick") for each in (site(0), empty, empty)]) == {}

@@ -76,3 +76,22 @@ def test_columns_that_not_all_have_are_left_out_with_a_note():
     other["sick"] = Column("sick", "number", pl.Series(np.random.default_rng(0).normal(size=100)))
     with pytest.raises(DataError, match="column `sick` can't be predicted: it holds categories or numbers"):
         agreed([whole, other])
+
+
+def test_a_listed_predictor_is_never_left_out():
+    other = ByName({name: each for name, each in owner(100, 1).items() if name != "salt"})
+    other["age"] = Column("age", "category", pl.Series(["old"] * 100))
+    owners = [shared(each, "sick") for each in (owner(100, 0), other)]
+    for name, why in (("Salt", "1 of 2 sites have it"), ("age", "it holds categories or"), ("x", "0 of 2 sites")):
+        with pytest.raises(DataError, match=f"`predictors` lists `{name.lower()}`, but {why}"):
+            merged(owners, predictors=[name])
+
+
+@pytest.mark.parametrize("event", ["yes", "No"])
+def test_the_event_is_a_class_even_if_no_site_has_enough_rows_to_name_it(event):
+    owners = [shared(owner(100, 0, sick=Column("sick", "category", pl.Series(["no"] * 97 + ["yes"] * 3))), "sick")] * 2
+    if event == "yes":
+        assert merged(owners, event=event)[0][-1].categories == ("no", "yes")
+    else:
+        with pytest.raises(DataError, match="too few classes"):
+            merged(owners, event=event)

@@ -1,0 +1,107 @@
+"""What the sites' agreement on their columns leaves out or merges: errors if the recipe names it, and else notes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from quorate.core.errors import DataError
+from quorate.tasks.columns import ByName, normal
+from quorate.tasks.columns.encoding import MOST_CATEGORIES, Feature, as_text, places_of
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import to_write, toml_key
+from quorate.tasks.columns.shared import LEAST, SharedColumn, features, parts
+from quorate.tasks.readers.lines import excerpt
+
+_SHOWN = 5  # categories in a message
+_CERTAIN = 4  # standard deviations of noise that a count exceeds if there are rows
+
+
+def require_named_columns(
+    counted: Sequence[SharedColumn], kept: Sequence[SharedColumn], total: np.ndarray | None, task: Mapping[str, Any]
+) -> None:
+    """Refuse an agreement that would lose a listed predictor, or some values of a target of whole numbers.
+
+    Args:
+        counted: The columns of the first count; the last one is the target.
+        kept: Those of them that noise does not hide.
+        total: The first counts of all sites; None if they have noise.
+        task: The recipe's [task].
+
+    Raises:
+        DataError: With what to write.
+    """
+    listed, names = set(map(normal, task.get("predictors") or ())), {each.name for each in kept}
+    for each in (column for column in counted if normal(column.name) in listed):
+        if each.name not in names:
+            raise DataError(
+                f"`predictors` lists `{each.name}`, but noise hides its range, as the sites have too few rows",
+                "remove it, or lower `count_noise_multiplier` in [privacy], which raises epsilon",
+            )
+        if each.kind == "category" and not each.categories:
+            raise DataError(
+                f"`predictors` lists `{each.name}`, but no site has enough rows of any of its categories to name it",
+                _ask_for_list(each.name),
+            )
+    target = counted[-1]
+    is_numbered = len(target.categories) > 2 and all(re.fullmatch(r"-?\d+", each) for each in target.categories)
+    if (
+        total is not None
+        and is_numbered
+        and total[-2] > 0.5
+        and not ByName(task.get("categories") or {}).has(target.name)
+    ):
+        raise DataError(
+            f"column `{target.name}` is read as classes, but no site has {LEAST} rows of some of its numbers",
+            "if it is a count or a score, "
+            + to_write('kind = "number"', target.name, "a site's site.toml")
+            + f"; else {_ask_for_list(target.name)}",
+        )
+
+
+def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float) -> Iterator[str]:
+    """Yield the server's notes on columns that become no input, and on categories that have no input of their own.
+
+    Args:
+        total: The last counts of all sites.
+        deviation: The standard deviation of their noise.
+    """
+    used = {each.name for each in features(agreed, total, deviation)}
+    for each, own in parts(agreed, total):
+        has_unnamed = each.kind == "category" and own[-2] > max(0.5, _CERTAIN * deviation)
+        if each.name not in used:
+            why = "no site has enough rows to name a category" if has_unnamed else "it has a single value, or none"
+            yield f"left out column `{each.name}`: {why}"
+        elif has_unnamed and each is agreed[-1]:
+            yield (
+                f"`{each.name}` has classes that are too rare for any site to name them, and sites that have them can't"
+                f" take part; {_ask_for_list(each.name)}"
+            )
+        elif each is not agreed[-1] and len(each.categories) > MOST_CATEGORIES:
+            yield f"`{each.name}`: all but the {MOST_CATEGORIES} most frequent categories count as one"
+        elif has_unnamed:
+            yield (
+                f"`{each.name}`: categories that are too rare for any site to name them count as one; to tell them"
+                f" apart, {_ask_for_list(each.name)}"
+            )
+
+
+def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -> Iterator[str]:
+    """Yield a site's notes on its categories that have no input of their own. They name these, and stay at the site."""
+    for each in inputs:
+        if 0 < len(each.categories) < MOST_CATEGORIES:
+            values = as_text(columns[each.name].with_categories(each.categories)).drop_nulls()
+            others = values.filter(places_of(values, dict.fromkeys(each.categories, 0), -1) < 0)
+            if names := others.unique().sort().to_list():
+                shown = ", ".join(map(excerpt, names[:_SHOWN])) + ", ..." * (len(names) > _SHOWN)
+                yield (
+                    f"`{each.name}`: {shown} ({len(others):,} of {len(values):,} rows) and other rare categories"
+                    f" count as one; to tell them apart, {_ask_for_list(each.name)}"
+                )
+
+
+def _ask_for_list(name: str) -> str:
+    return f'list all as {toml_key(name)} = ["...", "..."] below [task.categories] in the recipe'
