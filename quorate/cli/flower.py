@@ -32,6 +32,7 @@ def init(
     from quorate.runs.recipe.recipe import load
 
     chosen = load(recipe)
+    chosen.require_training("Flower")
     write_app(where, chosen, out or Path("runs") / f"{chosen.name}-flower")
     out_console.print(f"set -a; . {where}/flower.env; set +a", markup=False)
     out_console.print(f"flwr run {where} CONNECTION --stream", markup=False)

@@ -42,6 +42,7 @@ def measure(
             raise RecipeError("started by torchrun, a measurement has torchrun's workers", "leave out --workers")
         with group() as node, measurement.announced(node):
             chosen = runs.load_recipe(recipe, None, node.size)
+            chosen.require_training("a measurement of machines")
             if node.rank == 0:
                 measurement.require_writable(out)
             machines = measurement.measure(chosen, node, data)
@@ -51,6 +52,7 @@ def measure(
     if workers is None:
         raise RecipeError("which machines?", "--workers 4 for processes of this one, or torchrun on each machine")
     chosen = runs.load_recipe(recipe, None, workers)
+    chosen.require_training("a measurement of machines")
     if workers == 1:
         raise RunError("a single worker has no link that could be measured", "--workers 2")
     measurement.require_writable(out)

@@ -70,6 +70,7 @@ class Plan:
             because proofs leave them out.
         updates_in_place: The shared state holds the only parameters and optimizer's state, and all ranks give them to
             the same update in each step. A run then keeps no copy of them, nor of the initial parameters, in memory.
+        trains: Whether ranks train the model by steps; if not, the program only asks for statistics of their rows.
     """
 
     trainers: int
@@ -93,6 +94,7 @@ class Plan:
     plain_step: PlainStepSetup | None = None
     secret_state: tuple[str, ...] = ()
     updates_in_place: bool = False
+    trains: bool = True
 
     def __post_init__(self) -> None:
         kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}

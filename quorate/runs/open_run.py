@@ -307,7 +307,8 @@ class Records:
         if self.run.stop is not None:
             self.run.stop.end_training(complete=bool(returned))
         self.parameters = self.record.best(self._workload.whole(returned) if returned else None)
-        self.measures = self.record.finish(self.parameters)
+        trains = self.run.recipe.plan(self.run.size).trains
+        self.measures = self.record.finish(self.parameters) if trains else self.record.finish(self.parameters, False)
         run, selected = self.run, self.record.has_selected
         declared = read_directions(getattr(run.training.task, "metrics", {}))
         facts = describe_result(run.recipe, run.training, selected) | (

@@ -330,13 +330,13 @@ class RunRecorder:
         self.has_selected = self._best.parameters is not None
         return self._best.parameters if self.has_selected else parameters
 
-    def finish(self, parameters: Any) -> dict[str, float]:
-        """Save the program's result, evaluate it, and write the last line."""
+    def finish(self, parameters: Any, evaluates: bool = True) -> dict[str, float]:
+        """Save the program's result, evaluate it unless the program has done so, and write the last line."""
         if self._writer == 0 and not isinstance(parameters, PartOfModel):
             run_folder.save_parameters(
                 self._folder, parameters, self._training.layout, self._training.untrained(parameters)
             )
-        evaluated = self._measured(parameters) if self._writer == 0 else {}
+        evaluated = self._measured(parameters) if self._writer == 0 and evaluates else {}
         self.end(evaluated)
         return evaluated
 

@@ -18,6 +18,7 @@ Files:
     events.jsonl: who joined and left, if workers do; see `quorate.runs.elastic_coordinator`.
     rounds.jsonl: the clients of each round of a federation; see `quorate.federated.round_log`.
     clients.json: each client's measures at the end of a federation; see `quorate.federated.comparison`.
+    coefficients.csv: the terms of a regression, with estimate, standard error, 95 % interval and p-value.
     privacy.jsonl: what clients have spent of their privacy; see `quorate.privacy.differential.ledger`.
     commitments.jsonl: the server's commitment to each round; see `quorate.proofs.commitments.CommittedRound`.
     said.jsonl: the clients' own records of their replies; see `quorate.proofs.commitments.AcceptedReply`.
@@ -95,7 +96,7 @@ def create(
         splits: "stratified" if the task `table` splits rows by seed and stratum, and a linear model's inputs are not
             limited; runs without this key keep the earlier behaviour.
         program, task: their names in the recipe.
-        workload: what is trained: "replicated", "divided", "columns", "table" or "federated".
+        workload: what is trained: "replicated", "divided", "columns", "table", "federated" or "regression".
         objective: how much workers count: "samples" by their numbers of samples, "workers" alike; since version 0.3.
         started: date and time, UTC.
         status: "running", "finished", "failed" or "stopped".
@@ -125,6 +126,7 @@ def create(
             in the folder of a client, the one that it prefers.
         comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
         excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery.
+        regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.
         privacy_run: the run's name in the privacy ledger.
         diagnosis: how good the model is, beside what, and why; see `quorate.runs.diagnosis.diagnose`.
         without_report: why the run writes no report; `quorate report` does.
@@ -522,7 +524,7 @@ def write_result(
         )
     result = result_of(folder, digest, measures, steps, trace, wall_seconds, costs, energy)
     facts = read(folder)
-    result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON, "excluded") if key in facts}
+    result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON, "excluded", "regression") if key in facts}
     if (folder / "study.json").exists():
         from quorate.runs.report.study.performance_file import write_performance
 
@@ -570,6 +572,7 @@ def result_of(
         comparison: of a federation; see `quorate.federated.comparison.summary`.
         excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery;
             `rounds.jsonl` says when and why.
+        regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.
         epochs: of an elastic run: how often its members changed, and once for the start.
         stalls: of an elastic run: seconds without training at each change.
         samples: of an elastic run: number of samples used.

@@ -52,6 +52,8 @@ class Regression(_Result):
     Args:
         rows: The number of rows in the fit.
         incomplete_rows: The number of rows that were left out because a value is missing.
+        dispersion: In Poisson regression, Pearson's chi-squared per degree of freedom; 1 is expected.
+        iterations: The number of rounds of the fit.
         method: Sentences for a paper's section on methods.
         warnings: Separation, collinearity, missing values and other findings that a reader must know.
     """
@@ -62,6 +64,7 @@ class Regression(_Result):
     events: int | None = None
     incomplete_rows: int | None = None
     log_likelihood: float
+    dispersion: float | None = None
     iterations: int
     converged: bool
     method: str = ""

@@ -88,6 +88,7 @@ def plan(
     Raises:
         RecipeError: for an unknown name, or if there is no Byzantine worker.
     """
+    recipe.require_training("a table of attacks")
     whole = tomllib.loads(recipe.to_toml())
     f = byzantine_workers(recipe)
     if f < 1:

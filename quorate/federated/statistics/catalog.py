@@ -25,6 +25,12 @@ def build_statistics(
     schema, found = find_schema(training), list[Statistic]()
     if schema is None:
         return found
+    if not trains_model(program):
+        from quorate.statistics import cohort
+        from quorate.statistics.regression.plan import plan_regression
+
+        found += plan_regression(schema, program, study, size).build_statistics()
+        return found if study.describe is False else found + cohort.build_statistics(schema, study, size)
     return found
 
 

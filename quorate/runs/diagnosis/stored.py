@@ -31,6 +31,7 @@ def diagnose_folder(
     if not is_finished and not (facts["status"] == "failed" and "finite" in str(facts.get("error"))):
         raise RunError(f"`{where}` has neither finished nor diverged", f"quorate resume {typed(where)}")
     recipe, size = run_folder.recipe_of(where), int(facts["workers"])
+    recipe.require_training("a diagnosis")
     data = data or (Path(facts["data"]) if facts["data"] else None)
     torch.set_num_threads(recipe.simulator.threads)
     evidence = Evidence(where, recipe, size, recipe.training(size, data))

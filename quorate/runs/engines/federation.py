@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from quorate.core import extras
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
-from quorate.runs import run_folder
+from quorate.runs import run_folder, workloads
 from quorate.runs.devices import choose_shared_device, require_tolerance, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
@@ -42,7 +42,11 @@ class Federation(Engine):
         for warning in describe_fallback(recipe):
             log(warning)
         with readable():
-            training = training_of(recipe, data)
+            training = training_of(recipe, data, None if recipe.plan(size).trains else size)
+        if not recipe.plan(size).trains:  # no process is started for a study whose sites or columns don't fit
+            workloads.of(recipe, size).require_possible(recipe, training)
+            for note in training.task.notes:
+                log(note)
         self.warn_of_memory(recipe, size, training, log)
         recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
         findings.log(log)

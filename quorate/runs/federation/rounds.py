@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch import Tensor
 
@@ -26,6 +26,9 @@ from quorate.runs.open_run import OpenRun, Program, Records
 from quorate.runs.privacy_ledger import epsilons, record_end, with_budget
 from quorate.runs.proofs.round_archive import commitment_writer
 from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.network.identity.credentials import ServerIdentity
 
 
 @dataclass(frozen=True)
@@ -47,6 +50,19 @@ class Rounds:
     def program(self) -> Program:
         """What the server runs."""
         return self.records.program
+
+    def unpack(self, returned: Any, identity: ServerIdentity | None = None) -> Tensor:
+        """Return the parameters (d,) that the program has returned; a regression's other results are written.
+
+        Args:
+            identity: The identity of a real server, which has the names of its clients.
+        """
+        if self.clients.trains:
+            return cast(Tensor, returned)
+        from quorate.runs.federation.regression_results import record_regression
+
+        invited = () if identity is None else identity.registry.clients
+        return record_regression(self.records.run, returned, {number: each.name for number, each in enumerate(invited)})
 
     def end(self, parameters: Tensor) -> None:
         """Save and evaluate the trained model (d,).

@@ -31,7 +31,7 @@ from quorate.federated.comparison import COMPARING
 from quorate.federated.remote_evaluation import compare
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
-from quorate.runs import run_folder
+from quorate.runs import run_folder, workloads
 from quorate.runs.early_stopping import require_client_measure
 from quorate.runs.federation.agreement import (
     WAITING,
@@ -45,7 +45,7 @@ from quorate.runs.federation.agreement import (
 )
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
-from quorate.runs.federation.description import expected, without_effect
+from quorate.runs.federation.description import without_effect
 from quorate.runs.federation.encryption_handshake import describe_library
 from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
@@ -223,7 +223,8 @@ async def run_server(
     training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
     require_client_measure(recipe, training)
-    for line in (*expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
+    kind = workloads.of(recipe, recipe.workers)
+    for line in (*kind.expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
         log(line)
     if audited:
         require_data(training, recipe.workers)
@@ -359,7 +360,7 @@ async def _serve(
                         active.callback(auditors.close)
                     if companion is not None:
                         await active.enter_async_context(companion(server))
-                    parameters = await server.run(rounds.program)
+                    parameters = rounds.unpack(await server.run(rounds.program), identity)
                     rounds.end(parameters)
                     traffic = trace.summary()
                     server.end_training()

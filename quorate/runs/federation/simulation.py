@@ -57,7 +57,7 @@ def simulate(run: OpenRun) -> dict[str, Any]:
             on_accept=client_log_writer(where, recipe.record.commitments, clients),
             check_aliasing=recipe.simulator.check_aliasing,
         )
-        parameters = simulator.run(rounds.program)
+        parameters = rounds.unpack(simulator.run(rounds.program))
         rounds.end(parameters)
         keep(where, rounds.records.record.steps, clients, parameters, simulator.memory)
         if recipe.compares_clients:

@@ -62,7 +62,7 @@ def forecast_unbuilt(recipe: Recipe, task: Any) -> tuple[MemoryForecast | None, 
         The forecast, or None if it needs the loaded task; and the error with which a run would refuse the model.
     """
     plan = recipe.plan(recipe.workers)
-    if not isinstance(task, Task) or plan.by_columns or is_pipeline(recipe):
+    if not isinstance(task, Task) or plan.by_columns or is_pipeline(recipe) or not plan.trains:
         return None, None
     if (model := build_without_weights(task)) is None:
         return None, None
@@ -79,7 +79,7 @@ def forecast_unbuilt(recipe: Recipe, task: Any) -> tuple[MemoryForecast | None, 
 
 def forecast_loaded(recipe: Recipe, size: int, training: PreparedTask) -> MemoryForecast | None:
     """Forecast the peak memory of a run whose task is loaded; None if its kind of model is not covered."""
-    if not isinstance(training, Training) or recipe.plan(size).by_columns:
+    if not isinstance(training, Training) or recipe.plan(size).by_columns or not recipe.plan(size).trains:
         return None
     run = _Run(recipe, size, training.task, training.gradient.objective.model, training.size)
     if is_pipeline(recipe) and isinstance(training, DividedTraining):

@@ -173,7 +173,7 @@ def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -
 def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
     """Return the schema of the table that names one component."""
     given = {_GIVEN.get(kind), *(parts_of(part) if kind == "program" else ())}
-    given |= set(runtime_arguments(part)) if kind.endswith("aggregator") else set()
+    given |= set(runtime_arguments(part)) if kind.endswith(("aggregator", "program")) else set()
     accepted, texts = inspect.signature(part).parameters, _read_arguments(part)
     is_plain_class = inspect.isclass(part) and not is_dataclass(part)
     hints = get_type_hints(part.__init__ if is_plain_class else part, include_extras=True)

@@ -47,7 +47,7 @@ from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import is_robust
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, plan_of
-from quorate.runs.recipe import builders, sizes
+from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe.schema import (
     DEFAULTS,
     OF_LISTS,
@@ -157,7 +157,8 @@ class Recipe:
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""
         program = self.tables["program"]
-        if self.has_default_cohort and program.get("cohort", 0) > workers:
+        is_of_all = program["name"] == "regression"
+        if self.has_default_cohort and (is_of_all or program.get("cohort", 0) > workers):
             return replace(self, workers=workers, tables={**self.tables, "program": {**program, "cohort": workers}})
         return replace(self, workers=workers)
 
@@ -223,6 +224,7 @@ class Recipe:
                 stack.enter_context(use_old_reading(True))
             task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
         builders.require_matching_task(task, self.tables)
+        task = registry.named("quorate.runs.workloads", self.plan(self.workers).workload)().adapt(self, task)
         task, stopping = self._with_validation_data(task)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
@@ -283,6 +285,8 @@ class Recipe:
         has_own = "seed" in registry.settings(registry.find("partition", table["name"], self.folder))
         seed = None if has_own or "seed" not in table else registry.typed("[partition] `seed`", Seed, table.pop("seed"))
         found: Partition = registry.build("partition", table, folder=self.folder)
+        if table["name"] == "natural" and self.tables["program"]["name"] == "regression":
+            found = partial(regression_recipe.divide_into_sites, found, self.tables["task"]["owner"])
         return found if seed is None else with_seed(found, seed)
 
     @cached_property
@@ -335,6 +339,7 @@ class Recipe:
         if builders.leaves_training_to_task(self.tables):
             table = {**table, "batch": "full"}  # a call of the training function counts as one step
         given = {name: self._part(kind) for name, kind in parts_of(part).items()}
+        given |= {"study": self.study} if "study" in getattr(part, "given", ()) else {}
         return registry.build("program", table, given, self.folder)
 
     def machines(self, stages: int) -> Any:
@@ -366,6 +371,22 @@ class Recipe:
             self._plans[size] = plan
         return self._plans[size]
 
+    def require_training(self, what: str) -> None:
+        """Refuse a program that only computes statistics.
+
+        Args:
+            what: The subject of the message, such as "`quorate advise`".
+
+        Raises:
+            RecipeError: With what the program can do.
+        """
+        if not self.plan(self.workers).trains:
+            name = self.tables["program"]["name"]
+            raise RecipeError(
+                f"{what} needs a model that is trained by steps, but `{name}` adds up exact sums",
+                "`quorate check`, `run` and `federation serve` take this recipe; [study] validates its model",
+            )
+
     @property
     def _has_private_data(self) -> bool:
         """Whether the run is a federation whose clients have data of their own."""
@@ -375,7 +396,7 @@ class Recipe:
     @property
     def compares_clients(self) -> bool:
         """Whether the model is compared with those that clients would have without the federation."""
-        return self.comparison.clients > 0 and self._has_private_data
+        return self.comparison.clients > 0 and self._has_private_data and self.plan(self.workers).trains
 
     @cached_property
     def _plans(self) -> dict[int, Plan]:
@@ -509,6 +530,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     sizes.require_sizes(whole)
     if "program" not in whole:
         raise RecipeError(f"recipe `{name}` has no [program]", suggestion("", registry.names("program")))
+    is_regression = isinstance(whole["program"], Mapping) and whole["program"].get("name") == "regression"
+    whole = regression_recipe.add_defaults(whole) if is_regression else whole
     tables: dict[str, Any] = {}
     for kind in PARTS:
         table = whole.get(kind, DEFAULTS.get(kind))
@@ -559,8 +582,11 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         own_training.require_possible(whole, settings)
         filled_in = own_training.without_local_steps(filled_in)
     is_default = "cohort" in filled_in["program"] and "cohort" not in tables["program"]
-    if is_default and filled_in["program"]["cohort"] > workers:
+    if is_default and (is_regression or filled_in["program"]["cohort"] > workers):
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few
+    if is_regression:
+        by_table = {key: settings[_FIELDS.get(key, key)] for key in SETTINGS}
+        regression_recipe.refuse_without_effect(filled_in, by_table, folder)
     recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, has_default_cohort=is_default, **settings)
     check(recipe)
     recipe = _recorded_where_possible(recipe)

@@ -49,6 +49,8 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         lines.append(("NoPeek", f"distance correlation of inputs and layer {layer}, weight {weight:g} in the loss"))
     lines += [("warning", each) for each in (*_of_script(recipe), *without_units(recipe.cluster))]
     lines += _faults(recipe)
+    if not plan.trains:
+        return lines + kind.described(recipe, "readers")
     lines.append(("codec", str(exchange.codec)))
     if plan.by_columns:  # it sends no updates
         return lines

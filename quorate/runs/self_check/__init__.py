@@ -157,6 +157,8 @@ def _find_obstacle(recipe: Recipe, size: int, training: PreparedTask) -> str:
         return "[self_check] is turned off"
     if not isinstance(training, Training):
         return "the task has no PyTorch module"
+    if not recipe.plan(size).trains:
+        return "the program takes no training steps"
     if training.own_code is not None:
         return "the task's own code trains the model"
     if training.task.train.absent:

@@ -113,6 +113,10 @@ class Workload:
         """
         return progress_bar(recipe.steps, show, write=write)
 
+    def adapt(self, recipe: Recipe, task: Any) -> Any:
+        """Return a loaded task as the server, the ranks and the trained model use it."""
+        return task
+
     def load(self, recipe: Recipe, task: Any, size: int, device: str) -> PreparedTask:
         """Return a task prepared for the ranks of a run.
 

@@ -140,6 +140,7 @@ def advise(
     Raises:
         QuorateError: if the recipe can't be compared, or no strategy reaches the goal.
     """
+    recipe.require_training("advice on strategies")
     require_replaceable(recipe)
     require_objective(least, recipe.cluster)
     recipe = replace(recipe, early_stopping=EarlyStoppingSettings())  # the goal ends a training, with all its data

@@ -101,6 +101,8 @@ def carry_out(
     Raises:
         QuorateError: if the data of a task can't be read.
     """
+    for recipe in recipes:
+        recipe.require_training("a sweep, or a comparison over seeds,")
     trials = [
         _Trial(f"{each.name}-{key.digest[:_DIGITS]}", key, each.to_toml(), each.name, each.folder, data, fresh)
         for each, key in zip(recipes, compute_keys(recipes, data), strict=True)

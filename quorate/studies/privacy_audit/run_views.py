@@ -123,6 +123,7 @@ def load(recipe: Recipe, data: Path | None) -> Training:
     Raises:
         RecipeError: if such a run can't be audited.
     """
+    recipe.require_training("an audit of privacy")
     name = recipe.tables["program"]["name"]
     if name not in (*PROGRAMS, SPLIT) and not recipe.plan(recipe.workers).federated:
         others = ", ".join(f"`{each}`" for each in (*sorted(PROGRAMS), SPLIT))

@@ -55,6 +55,7 @@ SETTINGS = {
     "vertical_split_learning": PARTIES | {"program": PARTIES["program"] | {"steps": 5, "secret_layers": False}},
     "hierarchical_local_sgd": {"workers": 4, "sites": {"ranks": [[0, 1], [2, 3]]}, **PERIOD},
     "fed_buff": {"workers": 20},
+    "regression": {"task": {"name": "table", "file": "a.csv", "target": "y"}, "optimizer": None, "diagnosis": None},
     "volunteers": {"program": {"micro_batch": 4}},
     **dict.fromkeys(("decoupled_diloco", "diloco", "downpour", "easgd", "local_sgd"), PERIOD),
     **dict.fromkeys(("ad_psgd", "gossip", "push_sum"), RING),
@@ -75,6 +76,7 @@ REFUSED = {
     "downpour",
     "fed_buff",
     "federated",
+    "regression",
     "sparse_server",
     "volunteers",
 }
@@ -102,7 +104,7 @@ def write(name, changes=None):
         **given,
         "program": {"name": name, **length, **given.get("program", {})},
     }
-    Path("recipe.toml").write_text(tomli_w.dumps(recipe))
+    Path("recipe.toml").write_text(tomli_w.dumps({key: each for key, each in recipe.items() if each is not None}))
     if name == "vertical_split_learning":
         write_tables(Path())
 

@@ -1,0 +1,146 @@
+"""Linear, logistic, Poisson or Cox regression on the tables of all sites, with the estimates of their pooled rows.
+
+Newton's method runs on the sums of the sites' gradients and Hessians, so it needs no learning rate. The run also
+describes the cohort, and validates the model as [study] says.
+
+Source: Wu, Jiang, Kim and Ohno-Machado, "Grid binary logistic regression (GLORE): building shared models without
+sharing data", JAMIA 19(5), 2012.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from quorate.core.cluster import Seconds
+from quorate.core.errors import RecipeError
+from quorate.core.settings import StudySettings
+from quorate.exchange.exchange import Exchange
+from quorate.federated import Server
+from quorate.federated.statistics.catalog import build_statistics
+from quorate.federated.statistics.checks import check_statistics
+from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
+from quorate.programs import Plan, planned
+from quorate.statistics import Procedure
+from quorate.statistics.cohort import Description, describe
+from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
+from quorate.statistics.regression.plan import list_models, plan_regression, read_settings
+from quorate.statistics.regression.validation import list_schemes, validate
+from quorate.statistics.regression.weights import compute_parameters
+from quorate.statistics.results import Validation
+from quorate.tasks.columns.encoding import Feature
+from quorate.training.training import Training
+
+T = TypeVar("T")
+
+
+class FittedStudy(NamedTuple):
+    """The result of the program.
+
+    Args:
+        parameters: The parameters (d,) of the task's model.
+        description: The cohort's table and survival curves; None if there are none.
+        notes: Sentences on sites that are left out, and on results that are missing.
+    """
+
+    parameters: Tensor
+    fit: Fit
+    description: Description | None
+    validations: Sequence[Validation]
+    notes: Sequence[str]
+
+
+def _plan(
+    size: int, *, study: StudySettings, cohort: int | None = None, exchange: Exchange | None = None, **others: Any
+) -> Plan:
+    settings, models, cohort = read_settings(others), list_models(study, size), size if cohort is None else cohort
+    if not 1 <= cohort <= size:
+        raise RecipeError(f"`cohort` is a number of the {size} sites, at least 1; got {cohort}", "leave out `cohort`")
+    if settings.site_effects and size == 1:
+        raise RecipeError("`site_effects` needs at least 2 sites", "leave out `site_effects`")
+    check_statistics(exchange, cohort)
+    sites = "every site" if cohort == size else f"at least {cohort} of {size} sites"
+    validations = ["on the rows of the fit", *[f"in {models.folds} folds"] * bool(models.folds)]
+    validations += ["at each site without its rows"] * study.leave_one_site_out
+    summary = (
+        ("rounds", f"until the fit converges, at most {settings.max_rounds}, with {sites}"),
+        ("validation", ", ".join(validations)),
+    )
+    return Plan(trainers=size, collective=False, federated=True, trains=False, workload="regression", summary=summary)
+
+
+@planned(_plan)
+async def regression(
+    server: Server,
+    training: Training,
+    exchange: Exchange,
+    *,
+    study: StudySettings,
+    family: Literal["auto", "linear", "logistic", "poisson", "cox"] = "auto",
+    reference: dict[str, str | int] | None = None,
+    site_effects: bool = False,
+    ridge: float = 0.0,
+    ties: Literal["efron", "breslow"] = "efron",
+    max_rounds: int = 50,
+    cohort: int | None = None,
+    gathering: Seconds = 30.0,
+    patience: Seconds = 600.0,
+) -> FittedStudy:
+    """Fit a regression to the complete rows of the task `table`, describe the cohort, and validate the model.
+
+    Args:
+        study: The recipe's [study].
+        family: The kind of regression. "auto" is logistic for a target with two classes and linear for numbers; if the
+            task has a `time`, it is Cox and Poisson regression, whose exposure is the time.
+        reference: The category with which the others are compared, by column; by default the first in sorted order.
+        site_effects: Whether each site has an intercept of its own. Cox regression is always stratified by site.
+        ridge: The weight of a penalty: ridge/2 times the squared coefficients of the standardised predictors is
+            subtracted from the log-likelihood, as with `C = 1 / ridge` or `alpha = ridge` in scikit-learn.
+        ties: How Cox regression handles equal times.
+        max_rounds: The largest number of rounds of the fit.
+        cohort: The number of sites with which the study begins; None: all.
+        gathering: The seconds for which it then waits for the others.
+        patience: The seconds for which a site is waited for, before the run stops and can be resumed.
+
+    Raises:
+        DataError: If no model can be fitted, for instance because no row is complete.
+        NoClientsLeft: If a site stays away for `patience` seconds.
+    """
+    assert training.task.records is not None
+    schema, initial = training.task.records.schema, training.initial()
+    settings = {"family": family, "reference": reference, "site_effects": site_effects, "ridge": ridge}
+    settings |= {"ties": ties, "max_rounds": max_rounds}
+    design, models = plan_regression(schema, settings, study, server.size)
+    statistics = build_statistics(training, study, settings, server.size)
+    rounds = StatisticsRounds(server, statistics, exchange, patience=patience, least=cohort, gathering=gathering)
+    widths = [Feature.model_validate(each).width for each in training.task.settled["features"][:-1]]
+
+    def to_parameters(model: FittedModel) -> Tensor:
+        return torch.from_numpy(compute_parameters(model, widths)).to(initial)
+
+    def commit(model: FittedModel) -> None:
+        found = model.state.derivatives
+        rounds.commit(math.nan if found is None else -found.objective / model.problem.rows, to_parameters(model))
+
+    async def run_unless_withheld(procedure: Procedure[T]) -> T | None:
+        try:
+            return await rounds.run(procedure)
+        except StatisticsUnavailable as error:
+            missing.append(error.problem)
+            return None
+
+    missing = list[str]()
+    rounds.restore(initial)
+    fit = await rounds.run(fit_regression(design, models, study.min_cell, commit))
+    description = None if study.describe is False else await run_unless_withheld(describe(schema, study, server.size))
+    schemes = list_schemes(design, models, has_test_rows=fit.count("test_rows") > 0)
+    validations = [await run_unless_withheld(validate(scheme, fit)) for scheme in schemes]
+    found = [each for each in validations if each is not None]
+    return FittedStudy(to_parameters(fit.model), fit, description, found, [*rounds.notes, *missing])
+
+
+regression.given = frozenset({"study"})  # type: ignore[attr-defined]  # no key of [program]

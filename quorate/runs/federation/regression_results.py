@@ -1,0 +1,81 @@
+"""Writes the results of the program `regression` into its run's folder."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from quorate.core.files import write_atomically
+from quorate.runs import run_folder
+from quorate.runs.federation.site_names import name_local_sites
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.report.cohort_files import write_cohort_files
+from quorate.runs.report.table_file import csv_text
+from quorate.statistics.regression.summary import summarize_fit
+from quorate.statistics.regression.weights import is_relative_to_medians
+from quorate.statistics.results import Study, write_study
+
+if TYPE_CHECKING:
+    from quorate.programs.regression import FittedStudy
+    from quorate.runs.open_run import OpenRun
+
+COEFFICIENTS = "coefficients.csv"
+_COLUMNS = ("term", "estimate", "std_error", "lower", "upper", "p_value", "variable", "category", "reference", "note")
+_RELATIVE_TO_MEDIANS = "Predicted hazards are relative to the median of each number: relative to 0, they overflow."
+
+
+def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]) -> Tensor:
+    """Write `study.json`, the CSV files and the entry `regression` of `run.json`, and return the parameters (d,).
+
+    Args:
+        names: The names of real sites by their numbers.
+
+    Keys:
+        family: "linear", "logistic", "poisson" or "cox".
+        rows, events: the numbers of rows in the fit, and of events among them; null if that is withheld.
+        converged: whether Newton's method has converged; false with complete separation.
+        coefficients: for each term, the columns of `coefficients.csv`.
+        warnings: separation, collinearity, missing values and other findings.
+        validations: by design, such as "cross_validation", the pooled measures with their 95 % intervals.
+    """
+    recipe, schema = run.recipe, found.fit.model.problem.design.schema
+    is_local = run.facts["engine"] == "simulator" or bool(run.facts.get("here"))
+    names = name_local_sites(recipe, run.training.task) if is_local else names
+    sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
+    regression = summarize_fit(found.fit, sites, recipe.study.min_cell)
+    notes = [*found.notes, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
+    if is_local:
+        notes += describe_random_sites(recipe)
+    study = Study(
+        sites=sites,
+        target=schema.target.name,
+        event=None if schema.event is None else schema.target.categories[schema.event],
+        time=None if schema.time is None else schema.time.name,
+        regression=regression,
+        validations=tuple(found.validations),
+        notes=tuple(notes),
+        **({} if found.description is None else found.description._asdict()),
+    )
+    write_study(run.where, study)
+    if study.cohort is not None:
+        write_cohort_files(run.where, study)
+    rows = [[getattr(each, name) for name in _COLUMNS] for each in regression.coefficients]
+    write_atomically(run.where / COEFFICIENTS, csv_text([_COLUMNS, *rows]).encode())
+    kept = {"family", "rows", "events", "converged", "coefficients", "warnings"}
+    measures = {each.design: each.pooled.model_dump(mode="json")["measures"] for each in study.validations}
+    summary = regression.model_dump(mode="json", include=kept) | {"validations": measures}
+    run_folder.update(run.where, {"regression": summary})
+    return found.parameters
+
+
+def describe_random_sites(recipe: Recipe) -> list[str]:
+    """Return a warning if the sites of a simulation are not the owners of the rows."""
+    name = recipe.tables["partition"]["name"]
+    if name == "natural" or recipe.workers == 1:
+        return []
+    return [
+        f"The {recipe.workers} sites are no real ones: [partition] `{name}` has dealt out the rows. Results by site,"
+        " site effects and the strata of Cox regression mean nothing, and a group's rows may be at several sites."
+    ]

@@ -1,0 +1,116 @@
+"""What differs in a recipe of the program `regression`: other defaults, and settings that would have no effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+from torch import Tensor
+
+from quorate.core.errors import RecipeError
+from quorate.core.prng import Rand
+from quorate.runs.recipe.schema import DEFAULTS, filled
+from quorate.tasks import Data
+from quorate.tasks.partitions import Partition
+
+_TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}
+_TASK_WITHOUT_EFFECT = {
+    "model": "leave it out: `family` in [program] chooses the model",
+    "l2": "ridge = 1.0 in [program] instead",
+    "hidden": "leave it out",
+    "class_weights": "leave it out; `threshold` in [task] decides from which probability on the event is predicted",
+    "preprocessing": "leave it out",
+    "weights": "leave it out",
+    "skip": "leave it out",
+    "validation": "folds = 5 in [study] instead",
+    "validation_share": "folds = 5 in [study] instead",
+}
+_PARTS_WITHOUT_EFFECT = ("codec", "aggregator", "pre_aggregator", "collective", "sparse_collective", "attack")
+_SETTINGS_WITHOUT_EFFECT = (
+    *("comparison", "training", "buffers", "unfreeze", "distance_correlation"),
+    *("early_stopping", "diagnosis", "self_check"),
+)
+_KEYS_WITHOUT_EFFECT = {
+    "privacy": ("auditors", "bits", "value_range", "clip_quantile", "noise", "max_epsilon", "ledger"),
+    "record": ("commitments", "histogram"),
+}
+
+
+def add_defaults(whole: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe's tables with the defaults of a regression: all rows are fitted, and each owner is a site.
+
+    Raises:
+        RecipeError: If the task is no table.
+    """
+    task = whole.get("task")
+    if not isinstance(task, Mapping) or task.get("name") != "table":
+        raise RecipeError(
+            "program `regression` needs the columns of the task `table`",
+            '[task]\nname = "table"\nfile = "patients.csv"\ntarget = "outcome"',
+        )
+    record = whole.get("record", {})
+    record = {"evaluate": 0, "metrics": 1, **record} if isinstance(record, Mapping) else record
+    return {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
+
+
+def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> None:
+    """Refuse what a regression would ignore. Defaults pass, since the recipe in a run's folder has them.
+
+    Args:
+        tables: The recipe's parts, with their defaults.
+        settings: Its tables of settings, by name.
+
+    Raises:
+        RecipeError: With the table or key.
+    """
+    usual = filled("task", {"name": "table"}, folder) | _TASK_DEFAULTS | {"preprocessing": "auto"}
+    for key, hint in _TASK_WITHOUT_EFFECT.items():
+        if tables["task"].get(key, usual.get(key)) != usual.get(key):
+            raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)
+    unused = [
+        kind
+        for kind in _PARTS_WITHOUT_EFFECT
+        if kind in tables and (kind not in DEFAULTS or tables[kind] != filled(kind, DEFAULTS[kind], folder))
+    ]
+    unused += [name for name in _SETTINGS_WITHOUT_EFFECT if settings[name] != type(settings[name])()]
+    if unused:
+        raise RecipeError(
+            f"program `regression` has no use for [{unused[0]}]: it adds up exact sums, and trains nothing by steps",
+            f"leave out [{unused[0]}]",
+        )
+    for name, keys in _KEYS_WITHOUT_EFFECT.items():
+        for key in keys:
+            if getattr(settings[name], key) != getattr(type(settings[name])(), key):
+                raise RecipeError(f"program `regression` has no use for `{key}` in [{name}]", f"leave out `{key}`")
+
+
+def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, rand: Rand) -> list[Tensor]:
+    """Return the natural partition, if it gives each site one owner.
+
+    Args:
+        owner: The task's column of owners; "" if each file is one.
+
+    Raises:
+        RecipeError: If the numbers of sites and owners differ, or a row has no owner.
+    """
+    if owner and data.key is not None and (unowned := int((data.key == 0).sum())):
+        from quorate.tasks.columns.settings import toml_key  # imports polars
+
+        raise RecipeError(
+            f"`{owner}` is missing in {unowned:,} rows, which belong to no site",
+            f"to leave them out, write rows = {{{toml_key(owner)} = {{missing = false}}}} in [task]",
+        )
+    owners = 1 if data.key is None else len(data.key.unique())
+    if owners != size and len(data):
+        more = (
+            "; to simulate several, name a file for each in `file`, or a column of sites in `owner`. Sites of a real"
+            " federation need no change"
+        )
+        raise RecipeError(
+            f"the recipe has {size} workers, but the rows here are of {owners} site{'s' * (owners > 1)}: each file is"
+            " one, or each value of the task's `owner`",
+            f"workers = {owners} at the top of the recipe{more * (owners < size)}",
+        )
+    return natural(data, size, rand)

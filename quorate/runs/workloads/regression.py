@@ -1,0 +1,102 @@
+"""A regression: the clients of a federation answer queries about their rows, and train nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+from quorate.core.log import Problem
+from quorate.core.terminal import escape_controls
+from quorate.engines.trace import Trace
+from quorate.federated.client import client_of
+from quorate.federated.statistics.catalog import build_statistics
+from quorate.runs.federation import description
+from quorate.runs.federation.regression_results import describe_random_sites
+from quorate.runs.progress import Write, write_line
+from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.trace_sums import Forecast, NotForecast, of_trace
+from quorate.runs.workloads import Details
+from quorate.runs.workloads.federated import Federated
+from quorate.statistics.evaluation.text import describe as describe_validation
+from quorate.statistics.regression.design import Design, build_design
+from quorate.statistics.regression.plan import read_settings
+from quorate.statistics.regression.summary import describe_model, describe_predictions
+from quorate.statistics.regression.text import describe
+from quorate.statistics.results import read_study
+from quorate.tasks import Task
+from quorate.tasks.tabular.regression_task import adapt_task
+from quorate.training.prepared import PreparedTask
+from quorate.training.training import Training
+
+
+class Regression(Federated):
+    """The model of the program `regression`."""
+
+    def adapt(self, recipe: Recipe, task: Any) -> Any:
+        """Give a table's task the model of the regression."""
+        design = _build_design(recipe, task)
+        return adapt_task(task, design.family, describe_predictions(design))
+
+    def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        if about != "readers":
+            return []
+        return description.described(recipe, about) + [("warning", each) for each in description.without_effect(recipe)]
+
+    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        return [("warning" if isinstance(each, Problem) else "model", each) for each in self.expected(recipe, training)]
+
+    def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+        """Return what is regressed, and a warning if the sites are not real ones."""
+        assert isinstance(training, Training)
+        design = _build_design(recipe, training.task)
+        chosen = "; this follows from the target, and `family` in [program] chooses another"
+        model = describe_model(design) + chosen * (design.settings.family == "auto")
+        return [model, *map(Problem, describe_random_sites(recipe) if training.size > 1 else ())]
+
+    def details(self, recipe: Recipe, data: Path | None) -> Details:
+        return Details([], [], 0, recipe.cluster)
+
+    def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
+        """Refuse statistics that are too large, and settings of [study] that don't fit the columns."""
+        assert isinstance(training, Training)
+        build_statistics(training, recipe.study, recipe.program.keywords, recipe.workers)
+
+    def progress(self, recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
+        """Draw nothing: there are few rounds, and their number is not known."""
+        return nullcontext(lambda round, measures: None)
+
+    def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
+        """Return the coefficients, the warnings and the validations."""
+        study = read_study(where)
+        if study is None or study.regression is None:
+            return []
+        lines = describe(study.regression)
+        shown = [each for each in study.validations if each.design != "apparent"] or study.validations
+        for validation in shown:
+            lines += describe_validation(validation, study.sites if len(study.sites) > 1 else None)
+        return [escape_controls(" ".join(each.splitlines())) for each in (*lines, *study.notes)]
+
+    def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
+        """Do nothing: `forecast` simulates the whole run, and raises its errors."""
+
+    def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Simulate the whole run, whose number of rounds depends on the data."""
+        from quorate.runs.federation.simulation import simulator_of
+        from quorate.runs.open_run import program_of
+
+        assert isinstance(training, Training)
+        if training.task.train.absent:
+            raise NotForecast("the number of rounds depends on the rows, which are not here")
+        trace, clients = Trace(size + 1), client_of(recipe.program, training, recipe.exchange, size)
+        found = simulator_of(recipe, clients, trace=trace).run(program_of(recipe, size, training, recipe.exchange))
+        return of_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
+
+    def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
+        """Return None: the forecast of memory is about gradients and optimizers."""
+
+
+def _build_design(recipe: Recipe, task: Task) -> Design:
+    assert task.records is not None
+    return build_design(task.records.schema, read_settings(recipe.program.keywords), recipe.workers)

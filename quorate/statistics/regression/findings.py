@@ -1,0 +1,163 @@
+"""The warnings of a fitted regression: all that a reader must know before using its coefficients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from scipy.special import chdtrc
+
+from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
+from quorate.statistics.regression.inference import Inference
+from quorate.statistics.regression.labels import Labels, list_names
+from quorate.statistics.regression.problem import count_levels
+
+_ROWS_PER_TERM = 10  # Peduzzi et al., Journal of Clinical Epidemiology 49(12), 1996
+_FEW_GROUPS = 30
+_HIGH_INFLATION = 100.0
+_REMEDY = "Merge categories, leave out a predictor, or set `ridge = 1.0` in [program]."
+
+
+def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: int) -> list[str]:
+    """Return the warnings, the most serious first.
+
+    Args:
+        min_cell: The smallest count that is named.
+    """
+    return [
+        *_check_maximum(fit, inference, labels),
+        *_check_rows(fit, labels, min_cell),
+        *_check_terms(fit, labels),
+        *_check_categories(fit, labels),
+        *_check_uncertainty(fit, inference, min_cell),
+    ]
+
+
+def count_events(fit: Fit) -> float:
+    """Return the number of events, or the sum of the counts; of logistic regression, the rows of the rarer outcome."""
+    problem = fit.model.problem
+    total = float(problem.products[0, -1])
+    return min(total, problem.rows - total) if problem.design.family == "logistic" else total
+
+
+def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[str]:
+    problem, status = fit.model.problem, fit.model.state.status
+    if status == "running":
+        yield (
+            f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. Raise `max_rounds` in"
+            " [program]; if that does not help, look for extreme values, or set `ridge = 1.0`."
+        )
+    elif status == "separated":
+        sums = problem.products[0, problem.columns]
+        spread = np.sqrt(np.maximum(np.diag(problem.products)[problem.columns] - sums**2 / problem.rows, 0.0))
+        sizes = np.abs(fit.model.state.coefficients) * spread
+        main = [problem.columns[place] for place in np.argsort(-sizes) if sizes[place] >= sizes.max() / 4]
+        yield (
+            f"Complete separation: the predictors, mainly {labels.list_terms(main)}, tell the outcome of every row. The"
+            " likelihood has no maximum, so no estimates are given, and predictions are overconfident. Leave out a"
+            " predictor that gives the outcome away, or set `ridge = 1.0` in [program]."
+        )
+    elif inference.is_infinite.any():
+        causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels))[:5])
+        yield (
+            "Quasi-complete separation: the likelihood has no maximum at finite coefficients of"
+            f" {labels.list_terms(problem.columns[inference.is_infinite])}, so no estimates of them are given.{causes}"
+            f" The other estimates rest on the remaining rows. {_REMEDY}"
+        )
+
+
+def _describe_one_sided_levels(fit: Fit, labels: Labels) -> Iterator[str]:
+    problem = fit.model.problem
+    for factor in problem.design.factors:
+        for level, (rows, total) in count_levels(problem.products, factor).items():
+            if is_one_sided(problem.design, rows, total):
+                name = f"{labels.name_variable(factor.predictor)}[{labels.name_level(factor.predictor, level)}]"
+                role = ", the reference," * (level == labels.find_reference(factor))
+                yield f"{'Every' if total > 0.5 else 'No'} row with `{name}`{role} has an event."
+
+
+def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
+    design = fit.model.problem.design
+    if missing := describe_missing(design, fit.moments, min_cell):
+        lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
+        yield (
+            f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. Values are missing"
+            f" of {missing} rows."
+        )
+    if design.family == "poisson" and design.schema.time is not None and (zeros := fit.count("zero_times")):
+        yield f"`{design.schema.time.name}` is 0 in {format_count(zeros, min_cell)} rows, which are left out."
+    if lost_sites := [labels.name_level(-1, site) for site, has_rows in fit.sites.items() if not has_rows]:
+        subject = "Sites {} have" if len(lost_sites) > 1 else "Site {} has"
+        yield f"{subject.format(list_names(lost_sites))} no complete row, and no influence on the estimates."
+    if fit.count("fractions"):
+        yield (
+            f"`{design.schema.target.name}` is not a whole number in all rows, but the standard errors of Poisson"
+            " regression hold for counts."
+        )
+
+
+def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
+    problem = fit.model.problem
+    for reason, where in (("constant", "in all complete rows"), ("constant within sites", "within each site")):
+        if columns := [column for column, each in problem.left_out.items() if each.reason == reason]:
+            yield f"Left out because of having one value {where}: {labels.list_terms(columns)}."
+    for column, each in problem.collinear.items():
+        others = labels.list_terms(each.others) + " and the sites" * (problem.design.family == "cox")
+        effect = "is left out, and the others include its effect"
+        effect = effect if column in problem.left_out else "shares their effect as the penalty decides"
+        yield f"Collinearity: {labels.list_terms([column])} is a linear combination of {others}. It {effect}."
+    is_number = np.array([problem.design.terms[column].kind == "number" for column in problem.columns], dtype=bool)
+    if len(inflated := problem.columns[(problem.inflation > _HIGH_INFLATION) & is_number]) and not problem.collinear:
+        yield (
+            f"Near collinearity: the variance inflation factors of {labels.list_terms(inflated)} exceed"
+            f" {_HIGH_INFLATION:g}, so their single estimates are unstable."
+        )
+
+
+def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
+    problem, empty = fit.model.problem, list[int]()
+    for factor in problem.design.factors:
+        if factor.predictor < 0:
+            continue
+        name, levels = labels.name_variable(factor.predictor), count_levels(problem.products, factor)
+        other = len(factor.columns)
+        empty += [column for level, column in factor.columns.items() if level not in levels and level != other]
+        if len(levels) == 1:
+            yield f"Left out because of having one category in all complete rows: `{name}`."
+        elif factor.reference not in levels:
+            wanted, used = (
+                labels.name_level(factor.predictor, each) for each in (factor.reference, labels.find_reference(factor))
+            )
+            yield f"No complete row has `{name}[{wanted}]`, so the reference is `{name}[{used}]` instead."
+        if other in levels:
+            yield (
+                f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are too rare to have"
+                f" a term, or to be named by a site. To choose the categories, list them as `{name} = [...]` below"
+                " [task.categories]."
+            )
+    if empty:
+        yield f"No complete row has these categories, so they have no estimate: {labels.list_terms(empty)}."
+
+
+def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterator[str]:
+    problem = fit.model.problem
+    design, terms = problem.design, int((problem.columns > 0).sum())
+    if fit.model.state.status != "converged":
+        return
+    if inference.std_errors is None:
+        yield "No standard errors are given: the model fits all rows exactly, or all rows are of one group."
+    events = count_events(fit)
+    if design.family != "linear" and events < _ROWS_PER_TERM * terms and not design.settings.ridge:
+        what = "rows with the rarer outcome" if design.family == "logistic" else "events"
+        yield (
+            f"There are {format_count(round(events), min_cell)} {what} for {terms} term{'s' * (terms > 1)}. With fewer"
+            f" than {_ROWS_PER_TERM} per term, estimates tend to be too large, and intervals may be unreliable."
+        )
+    if design.schema.has_groups and (groups := fit.count("people")) < max(_FEW_GROUPS, 2 * terms):
+        yield f"There are only {format_count(groups, min_cell)} groups, so robust standard errors may be too small."
+    dispersion, df = inference.dispersion, inference.residual_df
+    if dispersion is not None and dispersion > 1.1 and chdtrc(df, dispersion * df) < 0.01:
+        effect = f"Standard errors are too small, by a factor of about {dispersion**0.5:.2f}"
+        effect += "; with a `group` in [task], such as the column of the rows' keys, they are robust."
+        effect = "The robust standard errors allow for that." if design.schema.has_groups else effect
+        yield f"Overdispersion: the counts vary {dispersion:.2f} times as much as the Poisson model assumes. {effect}"

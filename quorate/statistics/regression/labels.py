@@ -1,0 +1,65 @@
+"""The names of a fitted model's terms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from quorate.statistics.regression.design import OTHER, Factor
+from quorate.statistics.regression.problem import Problem, count_levels
+
+INTERCEPT = "(intercept)"
+_LISTED = 12
+
+
+@dataclass(frozen=True)
+class Labels:
+    """Names the terms of a model.
+
+    Args:
+        sites: The name of each site, by its number.
+    """
+
+    problem: Problem
+    sites: Mapping[int, str]
+
+    def name_variable(self, predictor: int) -> str:
+        """Return the name of a predictor, or for -1 that of the sites."""
+        names = [each.name for each in self.problem.design.schema.predictors]
+        return names[predictor] if predictor >= 0 else "(site)" if "site" in names else "site"
+
+    def name_level(self, predictor: int, level: int) -> str:
+        """Return the name of a category, or of a site."""
+        if predictor < 0:
+            return self.sites.get(level, str(level))
+        return (*self.problem.design.schema.predictors[predictor].categories, OTHER)[level]
+
+    def find_reference(self, factor: Factor) -> int:
+        """Return the level with which the others are compared: the first with rows, if the chosen one has none."""
+        levels = count_levels(self.problem.products, factor)
+        return factor.reference if factor.reference in levels else min(levels)
+
+    def describe(self, column: int) -> dict[str, str]:
+        """Return the fields of a `Coefficient` that name a term."""
+        design = self.problem.design
+        term = design.terms[column]
+        if term.kind == "intercept":
+            return {"term": INTERCEPT}
+        variable = self.name_variable(term.predictor)
+        if term.kind == "number":
+            return {"term": variable, "variable": variable}
+        factor = next(each for each in design.factors if each.predictor == term.predictor)
+        category, reference = (
+            self.name_level(term.predictor, each) for each in (term.level, self.find_reference(factor))
+        )
+        return {"term": f"{variable}[{category}]", "variable": variable, "category": category, "reference": reference}
+
+    def list_terms(self, columns: Iterable[int]) -> str:
+        """Return the names of some terms for a sentence."""
+        return list_names([self.describe(column)["term"] for column in columns])
+
+
+def list_names(names: Iterable[str]) -> str:
+    """Return names for a sentence; of many, only the first ones."""
+    quoted = [f"`{name}`" for name in names]
+    return ", ".join(quoted[:_LISTED]) + f" and {len(quoted) - _LISTED} more" * (len(quoted) > _LISTED)

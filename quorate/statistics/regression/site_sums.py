@@ -1,0 +1,194 @@
+"""What a site computes for a regression: moments in the first round, and derivatives in each further one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.special import gammaln, xlogy
+
+from quorate.statistics import Arrays, Contribution, Shapes, Site
+from quorate.statistics.regression.design import Design
+from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm
+from quorate.statistics.regression.models import Models
+from quorate.tasks.records import Floats, Records
+
+MAX_COEFFICIENT = 1e12
+"""The limit of a coefficient in a query, so that answers are finite."""
+COUNTS = ("rows", "test_rows", "people", "negative_times", "zero_times", "negative_counts", "fractions")
+"""The entries of the moments' `counts`; `rows` includes the incomplete ones."""
+
+
+def count_triangle(width: int) -> int:
+    """Return the number of entries in a triangle of a square matrix."""
+    return width * (width + 1) // 2
+
+
+def pack(matrix: Floats) -> Floats:
+    """Return the upper triangle of a symmetric matrix."""
+    return matrix[np.triu_indices(len(matrix))]
+
+
+def unpack(triangle: Floats, width: int) -> Floats:
+    """Return the symmetric matrix (width, width) with an upper triangle."""
+    matrix, (rows, columns) = np.empty((width, width)), np.triu_indices(width)
+    matrix[rows, columns] = matrix[columns, rows] = triangle
+    return matrix
+
+
+@dataclass(frozen=True)
+class _OfModels:
+    """A statistic with a part for each model."""
+
+    design: Design
+    models: Models
+
+    @property
+    def separates_sites(self) -> bool:
+        """Whether a site's part follows from the sums: by its own term, or by the model that lacks it."""
+        return self.design.settings.site_effects or self.models.left_out_sites > 0
+
+    def _divide(self, site: Site) -> tuple[Records, list[NDArray[np.bool_]], int]:
+        """Return the complete rows, those of each model, and the number of people in the smallest fold."""
+        records = self.design.select_complete(site.train)
+        fold = self.models.assign_folds(site, records, self.design.schema)
+        people = min((len(np.unique(records.person[fold == each])) for each in np.unique(fold)), default=0)
+        return records, self.models.select_rows(site.number, fold), people
+
+    def _scale_outcome(self, records: Records) -> Floats:
+        return (self.design.read_outcome(records) - self.design.target_center) / self.design.target_scale
+
+
+@dataclass(frozen=True)
+class Moments(_OfModels):
+    """The sums from which the server finds redundant terms and the first coefficients.
+
+    `products` are those of the design matrix with the outcome as its last column. `start` is the same with the weights
+    and the working response of the first step in Poisson regression, and centered within the site in Cox regression.
+    """
+
+    name: ClassVar[str] = "regression.moments"
+    description: ClassVar[str] = (
+        "sums of the products of predictors and outcome, numbers of missing values, and whether the site has a complete"
+        " row"
+    )
+    max_queries: ClassVar[int] = 1
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        products = (len(self.models), count_triangle(self.design.width + 1))
+        shapes = {"products": products, "missing": (len(self.design.schema.predictors) + 1,), "counts": (len(COUNTS),)}
+        if self.design.family == "poisson":
+            return {**shapes, "start": products, "saturated": (1,)}
+        return {**shapes, "start": products} if self.design.family == "cox" else shapes
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {"has_rows": (1,)}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        design, (records, selections, people) = self.design, self._divide(site)
+        y, time = self._scale_outcome(records), site.train.time
+        columns = np.column_stack([design.build_matrix(records, site.number), y])
+        is_poisson, counts = design.family == "poisson", (len(site.train), len(site.test), records.count_people())
+        wrong = (time < 0, time == 0, (y < 0) & is_poisson, (y != np.round(y)) & is_poisson)
+        summed = {
+            "products": np.stack([pack(_multiply(columns[rows])) for rows in selections]),
+            "missing": design.find_missing(site.train).sum(axis=0).astype(np.float64),
+            "counts": np.array([*counts, *map(np.sum, wrong)], dtype=np.float64),
+        }
+        if is_poisson:
+            y = np.maximum(y, 0.0)
+            mean = y + 0.1  # as in R's `glm`
+            columns[:, -1] = np.log(mean) - design.read_offset(records) + (y - mean) / mean
+            columns *= np.sqrt(mean)[:, None]
+            summed["start"] = np.stack([pack(_multiply(columns[rows])) for rows in selections])
+            summed["saturated"] = np.array([(xlogy(y, y) - y - gammaln(y + 1)).sum()])
+        elif design.family == "cox":
+            summed["start"] = np.stack([pack(_multiply(_center(columns[rows]))) for rows in selections])
+        own = {"has_rows": np.array([float(len(records) > 0)])}
+        return Contribution(summed, own, people or site.train.count_people())
+
+
+@dataclass(frozen=True)
+class NewtonSums(_OfModels):
+    """The objective, gradient and information matrix of each model that `is_wanted`, at its `coefficients`.
+
+    If rows have groups, `scores` are the products of the groups' gradients in the first model.
+    """
+
+    name: ClassVar[str] = "regression.derivatives"
+    description: ClassVar[str] = "the regression's log-likelihood, with its gradient and Hessian"
+
+    @property
+    def max_queries(self) -> int:
+        return self.design.settings.max_rounds - 1
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {"coefficients": (len(self.models), self.design.width), "is_wanted": (len(self.models),)}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        count, width = len(self.models), self.design.width
+        return {
+            "objective": (count,),
+            "gradient": (count, width),
+            "information": (count, count_triangle(width)),
+            **({"scores": (count_triangle(width),)} if self.design.schema.has_groups else {}),
+            **({"pearson": (1,)} if self.design.family == "poisson" else {}),
+        }
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        records, selections, people = self._divide(site)
+        x, summed = self.design.build_matrix(records, site.number), self._build_zeros()
+        coefficients = limit_coefficients(arguments["coefficients"])
+        for model, rows in enumerate(selections):
+            if not (arguments["is_wanted"][model] > 0 and rows.any()):
+                continue
+            own = (x, records) if rows.all() else (x[rows], records.select(rows))
+            found = self._differentiate(*own, coefficients[model], model == 0 and "scores" in summed)
+            summed["objective"][model], summed["gradient"][model] = found.objective, found.gradient
+            summed["information"][model] = pack(found.information)
+            if found.scores is not None:
+                groups, group = np.unique(records.person, return_inverse=True)
+                by_group = np.zeros((len(groups), x.shape[1]))
+                np.add.at(by_group, group, found.scores)
+                summed["scores"] = pack(_multiply(by_group))
+            if model == 0 and "pearson" in summed:
+                summed["pearson"][0] = found.pearson
+        return Contribution(summed, {}, people)
+
+    def _build_zeros(self) -> dict[str, Floats]:
+        return {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
+
+    def _differentiate(self, x: Floats, records: Records, coefficients: Floats, with_scores: bool) -> Derivatives:
+        design, y = self.design, self._scale_outcome(records)
+        eta = x @ coefficients + design.read_offset(records)
+        if design.family == "cox":
+            return differentiate_cox(x, y, records.time, eta, design.settings.ties, with_scores)
+        y = np.maximum(y, 0.0) if design.family == "poisson" else y
+        return differentiate_glm(design.family, x, y, eta, with_scores)
+
+
+def limit_coefficients(coefficients: Floats) -> Floats:
+    """Return the coefficients of a query as finite numbers of a limited size."""
+    return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
+
+
+def _multiply(columns: Floats) -> Floats:
+    return columns.T @ columns
+
+
+def _center(columns: Floats) -> Floats:
+    return columns - columns.mean(axis=0) if len(columns) else columns

@@ -1,0 +1,133 @@
+"""A fitted regression as a result of a study: its coefficients, its method and its warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from quorate.statistics.regression.design import Design, read_numbers
+from quorate.statistics.regression.findings import collect_warnings, count_events
+from quorate.statistics.regression.fit import Fit
+from quorate.statistics.regression.inference import Inference, infer
+from quorate.statistics.regression.labels import Labels
+from quorate.statistics.results import Coefficient, Regression
+
+NAMES = {"linear": "linear", "logistic": "logistic", "poisson": "Poisson", "cox": "Cox"}
+_NOTES = {
+    "empty": "no complete row",
+    "constant": "constant",
+    "constant within sites": "constant within each site",
+    "aliased": "collinear with other terms",
+}
+
+
+def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regression:
+    """Return the result of a fit.
+
+    Args:
+        sites: The name of each site, by its number.
+        min_cell: The smallest count, other than 0, that is shown.
+    """
+    problem, inference = fit.model.problem, infer(fit)
+    labels, incomplete = Labels(problem, sites), fit.count("rows") - problem.rows
+    has_events = problem.design.family != "linear" and count_events(fit) > min_cell - 0.5
+    return Regression(
+        family=problem.design.family,
+        coefficients=tuple(_list_coefficients(fit, inference, labels)),
+        rows=problem.rows,
+        events=round(problem.products[0, -1]) if has_events else None,
+        incomplete_rows=None if 0 < incomplete < min_cell else incomplete,
+        log_likelihood=inference.log_likelihood,
+        dispersion=inference.dispersion,
+        iterations=fit.rounds,
+        converged=fit.model.state.status == "converged",
+        method=_describe_method(problem.design, inference),
+        warnings=tuple(collect_warnings(fit, inference, labels, min_cell)),
+    )
+
+
+def describe_model(design: Design) -> str:
+    """Return what is regressed, such as "logistic regression of `sick` = `yes`"."""
+    schema, family = design.schema, design.family
+    outcome = f"`{schema.target.name}`"
+    has_numbers = family in ("linear", "poisson") and read_numbers(schema.target) is not None
+    if schema.event is not None and not has_numbers:
+        outcome += f" = `{schema.target.categories[schema.event]}`"
+    if schema.time is None:
+        return f"{NAMES[family]} regression of {outcome}"
+    if family == "cox":
+        return f"Cox regression of the time `{schema.time.name}` until {outcome}"
+    return f"Poisson regression of {outcome} with the exposure `{schema.time.name}`"
+
+
+def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterator[Coefficient]:
+    """Yield the intercept, the predictors' terms, and last those of the sites."""
+    problem, status = fit.model.problem, fit.model.state.status
+    design, places = problem.design, {column: place for place, column in enumerate(problem.columns)}
+    columns = range(int(design.family == "cox"), design.width)
+    for column in sorted(columns, key=lambda each: design.terms[each].kind == "site"):
+        term, values = design.terms[column], dict[str, object](estimate=None)
+        if (left_out := problem.left_out.get(column)) is not None:
+            is_other = term.kind == "category" and term.level == len(
+                design.schema.predictors[term.predictor].categories
+            )
+            is_absent = term.kind == "site" and term.level not in fit.sites
+            if left_out.reason == "reference" or (left_out.reason == "empty" and (is_other or is_absent)):
+                continue
+            values["note"] = _NOTES[left_out.reason]
+        elif status == "running":
+            values["note"] = "not converged"
+        elif inference.is_infinite[places[column]]:
+            values["note"] = "separation"
+        else:
+            values = inference.test(places[column])
+            if design.settings.ridge:
+                values["p_value"] = None
+            if term.kind == "number" and design.schema.predictors[term.predictor].is_date:
+                values["note"] = "per day"
+        yield Coefficient.model_validate(labels.describe(column) | values)
+
+
+def _describe_method(design: Design, inference: Inference) -> str:
+    settings, model = design.settings, describe_model(design)
+    sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
+    if design.family == "cox":
+        ties = settings.ties.capitalize()
+        sentences.append(f"The model is stratified by site, and tied times are handled by {ties}'s method.")
+    elif settings.site_effects:
+        sentences.append("Each site has an intercept of its own (fixed effects).")
+    elif design.sites > 1:
+        sentences.append("All sites share one intercept.")
+    if design.sites > 1:
+        sentences.append(
+            "It was fitted by Newton's method on the sums of the sites' gradients and Hessians, which gives the same"
+            " estimates as the pooled rows."
+        )
+    if settings.ridge:
+        sentences.append(
+            f"A ridge penalty of {settings.ridge:g} shrinks the coefficients of the standardised predictors towards 0."
+            " So the estimates are biased, the intervals are not confidence intervals, and no p-values are given."
+        )
+    if design.schema.has_groups:
+        around = "describe the variability of the shrunken estimates" if settings.ridge else "are 95 % Wald intervals"
+        sentences.append(f"Standard errors are cluster-robust by group, and the intervals {around}.")
+    elif settings.ridge:
+        sentences.append("They are 95 % credible intervals under the normal prior that corresponds to the penalty.")
+    elif inference.uses_t:
+        sentences.append("The 95 % confidence intervals and p-values are from the t distribution.")
+    else:
+        sentences.append("The 95 % confidence intervals and p-values are Wald's.")
+    if inference.dispersion is not None:
+        sentences.append(f"Pearson's chi-squared per degree of freedom is {inference.dispersion:.2f}.")
+    return " ".join(sentences)
+
+
+def describe_predictions(design: Design) -> list[str]:
+    """Return notes on what the predictions for new rows mean."""
+    time, notes = design.schema.time, list[str]()
+    if design.family == "cox":
+        notes.append("predictions are relative hazards: only their ratios within one site have a meaning")
+    elif design.family == "poisson":
+        notes.append(f"predictions are expected counts{'' if time is None else f' per unit of `{time.name}`'}")
+    if design.settings.site_effects:
+        notes.append("predictions are for the average site: they have the mean of the site effects, weighted by rows")
+    return notes

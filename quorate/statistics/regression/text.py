@@ -1,0 +1,52 @@
+"""A fitted regression as lines for the console."""
+
+from __future__ import annotations
+
+import math
+
+from quorate.statistics.regression.summary import NAMES
+from quorate.statistics.results import Coefficient, Regression
+
+MAX_LINES = 30
+"""The largest number of terms that get a line."""
+_EFFECTS = {"linear": "coefficient", "logistic": "odds ratio", "poisson": "rate ratio", "cox": "hazard ratio"}
+_LONGEST_TERM = 40
+
+
+def describe(regression: Regression) -> list[str]:
+    """Return the size of a regression, a table of its coefficients or ratios, and its warnings."""
+    events = "" if regression.events is None else f" with {regression.events:,} events"
+    is_ratio = regression.family != "linear"
+    terms = [each for each in regression.coefficients if each.variable or not is_ratio]
+    rows = [("term", _EFFECTS[regression.family], "95 % interval", "p", "")]
+    rows += [_format_row(each, is_ratio) for each in terms[:MAX_LINES]]
+    widths = [max(len(row[place]) for row in rows) for place in range(4)]
+    lines = [f"{NAMES[regression.family]} regression on {regression.rows:,} rows{events}:"]
+    for term, *numbers, note in rows:
+        cells = (cell.rjust(width) for cell, width in zip(numbers, widths[1:], strict=True))
+        lines.append(f"  {term.ljust(widths[0])}  {'  '.join(cells)}  {note}".rstrip())
+    if len(terms) > MAX_LINES:
+        lines.append(f"  and {len(terms) - MAX_LINES} more terms in coefficients.csv")
+    return lines + [f"warning: {each}" for each in regression.warnings]
+
+
+def _format_row(term: Coefficient, is_ratio: bool) -> tuple[str, str, str, str, str]:
+    name = term.term if len(term.term) <= _LONGEST_TERM else f"{term.term[: _LONGEST_TERM - 3]}..."
+    note = term.note or f"against {term.reference[:_LONGEST_TERM]}" * bool(term.reference)
+    if term.estimate is None:
+        return name, "-", "-", "-", note
+    # A ratio per small unit is close to 1, and needs digits that show its interval.
+    decimals = min(9, max(2, 1 - math.floor(math.log10(2 * (term.std_error or 1.0)))))
+
+    def format_value(value: float) -> str:
+        if not is_ratio:
+            return f"{value:.4g}"
+        if abs(value) > 700:
+            return f"exp({value:.3g})"
+        return format(math.exp(value), f".{decimals}f" if -3 < value < 7 else ".2g")
+
+    interval = "-"
+    if term.lower is not None and term.upper is not None:
+        interval = f"{format_value(term.lower)} to {format_value(term.upper)}"
+    p_value = "-" if term.p_value is None else "<0.001" if term.p_value < 0.001 else f"{term.p_value:.3f}"
+    return name, format_value(term.estimate), interval, p_value, note

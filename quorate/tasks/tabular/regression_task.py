@@ -1,0 +1,85 @@
+"""The task `table` as the program `regression` uses it: its model predicts what the regression does."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from quorate.tasks import Task
+from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.tabular.prediction import TableReader
+
+
+class MeanModel(nn.Module):
+    """A linear predictor in float64, or its exponential, (n, inputs) -> (n,)."""
+
+    def __init__(self, inputs: int, has_log_link: bool) -> None:
+        super().__init__()
+        self.linear, self.has_log_link = nn.Linear(inputs, 1, dtype=torch.float64), has_log_link
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the means, rates or relative hazards."""
+        eta: Tensor = self.linear(x.double()).squeeze(-1)
+        return eta.exp() if self.has_log_link else eta
+
+
+class _UnscoredTask(Task):
+    """A task whose outputs can't be compared with its targets, such as hazards with events."""
+
+    @property
+    def has_loss(self) -> bool:
+        return False
+
+
+@dataclass(frozen=True)
+class RegressionReader(TableReader):
+    """Reads new rows, and says what their predictions mean.
+
+    Args:
+        notes: The notes for all rows.
+        has_classes: Whether the model predicts the target's classes.
+    """
+
+    notes: Sequence[str] = ()
+    has_classes: bool = True
+
+    def __call__(self, path: Path) -> NewRows:
+        found = super().__call__(path)
+        found = found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
+        return found if self.has_classes else found._replace(classes=None, logits=False, decision=None)
+
+    def _describe_missing(self, x: Tensor) -> list[str]:
+        """Return a note on each column with missing values, unless the table's reader has one."""
+        notes, predictors = list[str](), self.features[:-1]
+        for feature, inputs in zip(predictors, x.split([each.width for each in predictors], dim=1), strict=True):
+            if feature.kind == "category":
+                count, stand_in = int((inputs.sum(dim=1) == 0).sum()), "the average effect of its categories"
+            else:
+                count, stand_in = int(inputs[:, 1:].sum()), "the training median"
+            if count:
+                notes.append(f"`{feature.name}`: {stand_in} replaces missing values in {count:,} of {len(x):,} rows")
+        return notes
+
+
+def adapt_task(task: Task, family: str, notes: Sequence[str]) -> Task:
+    """Return a table's task with the model of a regression; the table's own is that of most linear and logistic ones.
+
+    Args:
+        task: A task `table` with a linear model.
+        notes: What `predict` and `serve` say about their predictions.
+    """
+    reader = task.read_rows
+    assert isinstance(reader, TableReader)
+    settings = {each.name: getattr(reader, each.name) for each in fields(TableReader)}
+    task = replace(task, read_rows=RegressionReader(**settings, notes=notes, has_classes=family == "logistic"))
+    if family == "logistic" or (family == "linear" and not reader.features[-1].categories):
+        return task
+    model = partial(MeanModel, sum(each.width for each in reader.features[:-1]), family != "linear")
+    task = replace(task, model=model, loss=lambda output, y: functional.mse_loss(output, y.double()), metrics={})
+    return _UnscoredTask(**{each.name: getattr(task, each.name) for each in fields(Task)})
