@@ -267,7 +267,9 @@ def _remains(found: Processing) -> str:
         ("At the server", f"the model, and its earlier versions (folder runs/{found.training.name} of its queue)"),
         ("At the other sites", "the model"),
     ]
-    rows += [("Statistics", "in that folder at the server, with the figures about this site")] if found.statistics else []
+    rows += (
+        [("Statistics", "in that folder at the server, with the figures about this site")] if found.statistics else []
+    )
     note = "Nothing deletes these by itself. The entry “how long what is kept” has to be carried out by people."
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 
