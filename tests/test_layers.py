@@ -49,6 +49,7 @@ MAY_WAIT = (
     "federated/statistics/rounds.py",
     "runs/federation/auditor.py",
     "runs/federation/relayed_client.py",
+    "runs/federation/study.py",
     "serving/private/federation.py",
 )
 MAY_SEED = (

@@ -122,5 +122,5 @@ def print_result(result: dict[str, Any], facts: dict[str, Any], as_json: bool, *
     for line in summary(result, facts, None if again else elapsed_seconds()):
         out_console.print(line, markup=False)
     if as_json:
-        compared = facts.get("comparison")
-        print(to_json(result if compared is None else result | {"comparison": compared}))
+        more = {name: facts[name] for name in ("comparison", "evaluation") if facts.get(name) is not None}
+        print(to_json(result | more))

@@ -115,6 +115,8 @@ class Client:
         study: The recipe's [study].
         disclosure: Returns the limits of a site's own rules on its statistics; the recipe's `min_cell` holds as well.
         on_contribution: Is called with each answer to a query, before it is encoded.
+        own_models: The parameters (d,) that clients have trained alone, by client. A query compares the federated model
+            with them; they are lost if the client is started again.
     """
 
     training: Training
@@ -135,6 +137,7 @@ class Client:
     study: StudySettings = field(default_factory=StudySettings)
     disclosure: Callable[[], Disclosure] = lambda: Disclosure(min_cell=1)
     on_contribution: OnContribution = lambda statistic, contribution: None
+    own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
 
     @property
     def trains(self) -> bool:
@@ -164,7 +167,8 @@ class Client:
         disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell))
         trained_on, tested = self._trained_on(client, shard), self.evaluator.own(client, shard)
         personal = partial(self.personal, memory=memory)
-        return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure)
+        alone = self.own_models.get(client)
+        return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
 
     def require_known(self, kind: str) -> None:
         """Refuse a kind of request that belongs to a training, if the recipe has none.
@@ -502,6 +506,8 @@ class Client:
                 if isinstance(trained, QuorateError):
                     return trained
                 parameters = trained
+                if self.schema is not None:
+                    self.own_models[task.client] = trained
             (value,) = self.evaluator.values(parameters, [self.evaluator.own(task.client, shard)])
         except QuorateError as error:
             return error

@@ -95,13 +95,19 @@ class Comparison:
         shards: (n,) positions of each client's samples in the training data.
         settings: which baselines, and for how many clients.
         train: carries out local work; None: one by one.
+        keeps_models: the clients keep the models of their local training, for `quorate.federated.held_out`.
     """
 
     def __init__(
-        self, clients: Client, shards: Sequence[Tensor], settings: ComparisonSettings, train: Train | None = None
+        self,
+        clients: Client,
+        shards: Sequence[Tensor],
+        settings: ComparisonSettings,
+        train: Train | None = None,
+        keeps_models: bool = False,
     ) -> None:
         self._clients, self._shards, self._settings = clients, shards, settings
-        self._train = train or clients.train
+        self._train, self._keeps_models = train or clients.train, keeps_models
         self._sample = sampled(len(shards), settings.clients, clients.training.rand)
 
     @cached_property
@@ -167,7 +173,7 @@ class Comparison:
             )
         done: dict[str, float | None] = progress.facts.setdefault("alone", {})
         failed: dict[str, str] = progress.facts.setdefault("failed", {})
-        left = [client for client in self._sample if str(client) not in done]
+        left = [client for client in self._sample if str(client) not in done or self._keeps_models]
         for first in range(0, len(left), AT_ONCE):
             group = left[first : first + AT_ONCE]
             trained = train_locally(
@@ -184,6 +190,8 @@ class Comparison:
                     done[str(client)] = None
                 else:
                     done[str(client)] = self._evaluate(each, [client]).get(client)
+                    if self._keeps_models:
+                        self._clients.own_models[client] = each
             progress.checkpoint()
         found.alone = {client: value for client in self._sample if (value := done[str(client)]) is not None}
         found.notes += [f"local training: client {client} failed: {why}" for client, why in failed.items()]
@@ -298,8 +306,8 @@ def summary(found: ClientMeasurements, measure: str, rises: bool, tested: str) -
         federated: the measure over all clients: `clients`, their number, `mean`, `deviation`, `worst_decile` and
             `best_decile`, the means of the worst and the best tenth; null if it was not measured.
         alone: the same of local training; also `times`, its epochs in multiples of a round's, `gain`, the mean
-            improvement of a client by the federation, and `worse_off`, the share of the clients whose local model is
-            better.
+            improvement of a client by the federation, and `worse_off`, the share of the clients whose local model has
+            the better measure. Neither has an interval; `evaluation` has a verdict for each site.
         pooled: the same of pooled data; also `samples`, the number of gradients, and `gap`, the mean improvement that
             pooled data would bring.
     """
@@ -340,19 +348,12 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
     parts = [_described("federated", federated, count)]
     parts += [_described("local training", alone, count)] if alone else []
     parts += [_described("pooled data", pooled, count)] if pooled else []
-    verdict = []
-    if alone and "gain" in alone:
-        better = round((1 - alone["worse_off"]) * alone["clients"])
-        verdict.append(
-            f"for {better} of {alone['clients']} clients the federation is at least as good as local training,"
-            f" on average by {alone['gain']:+.4f}"
-        )
-    if pooled and "gap" in pooled:
-        verdict.append(f"pooled data would add {pooled['gap']:+.4f}")
+    differences = [f"federated over local training {alone['gain']:+.4f}"] if alone and "gain" in alone else []
+    differences += [f"pooled data over federated {pooled['gap']:+.4f}"] if pooled and "gap" in pooled else []
     return [
         f"{compared['measure']} of {count} client{'s'[: count != 1]}, each on {compared['tested_on']}:",
         ", ".join(parts),
-        *(["; ".join(verdict)] if verdict else []),
+        *([f"mean differences, which may be chance: {', '.join(differences)}"] if differences else []),
         *compared["notes"],
     ]
 

@@ -125,6 +125,7 @@ def create(
         encryption_library: the library of homomorphic encryption, "seal" or "openfhe", which a resumed run keeps;
             in the folder of a client, the one that it prefers.
         comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
+        evaluation: a federation's pooled measures with intervals; see `quorate.runs.federation.study.record_study`.
         excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery.
         regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.
         privacy_run: the run's name in the privacy ledger.
@@ -570,6 +571,7 @@ def result_of(
         costs: of a worker and a server; see `quorate.runs.machine_costs.machine_costs`.
         energy: of the whole run; see `quorate.runs.energy.Energy`.
         comparison: of a federation; see `quorate.federated.comparison.summary`.
+        evaluation: of a federation; see `quorate.runs.federation.study.record_study`.
         excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery;
             `rounds.jsonl` says when and why.
         regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.

@@ -48,6 +48,7 @@ class Site:
         predict: Computes the outputs (n, ...) of the task's model from its parameters (d,), for rows of `test`.
         without_target: The number of rows that were left out because they have no outcome.
         not_selected: The number of rows that the recipe's conditions have left out.
+        predict_alone: Computes the outputs (n, ...) of the model that the site has trained alone, for rows of `test`.
     """
 
     number: int
@@ -58,6 +59,7 @@ class Site:
     predict: Callable[[Floats, Records], Floats] | None = None
     without_target: int = 0
     not_selected: int = 0
+    predict_alone: Callable[[Records], Floats] | None = None
 
 
 class Contribution(NamedTuple):

@@ -173,8 +173,8 @@ def test_summary_in_words():
         "accuracy of 3 clients, each on its own:",
         "federated 0.8000 (worst decile 0.7000), local training 0.7750 (worst decile 0.6000, 2 clients),"
         " pooled data 0.9000 (worst decile 0.9000)",
-        "for 1 of 2 clients the federation is at least as good as local training, on average by +0.0750; pooled data"
-        " would add +0.1000",
+        "mean differences, which may be chance: federated over local training +0.0750, pooled data over federated"
+        " +0.1000",
         "a note",
     ]
 

@@ -432,6 +432,13 @@ class ServerStore:
         self.flush()
         return self._fact(f"note {name}")
 
+    def erase_notes(self, prefix: str) -> None:
+        """Delete the texts whose names begin with a prefix, and overwrite their bytes in the database's files."""
+        database, pattern = self._flushed(), f"note {prefix}*"
+        if database.execute("DELETE FROM facts WHERE name GLOB ?", (pattern,)).rowcount:
+            database.execute("VACUUM")
+            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
     def forget(self, round: int) -> None:
         """Delete the requests and accepted replies of a round that begins anew."""
         paths = [reply.path for reply in self.accepted() if reply.round == round]

@@ -31,6 +31,13 @@ def build_statistics(
 
         found += plan_regression(schema, program, study, size).build_statistics()
         return found if study.describe is False else found + cohort.build_statistics(schema, study, size)
+    from quorate.federated.held_out import build_held_out_statistics  # imports SciPy, which takes time
+
+    found += build_held_out_statistics(schema, training.layout.numel)
+    if study.describe:
+        from quorate.statistics import cohort
+
+        found += cohort.build_statistics(schema, study, size)
     return found
 
 

@@ -82,6 +82,7 @@ def build_site(
     tested: ClientTestData,
     personal: Callable[[Tensor], Tensor],
     disclosure: Disclosure,
+    alone: Tensor | None = None,
 ) -> Site:
     """Return a client's data, in the order of its files.
 
@@ -90,6 +91,7 @@ def build_site(
         trained_on: The positions of those from which it fits models.
         tested: Its test data.
         personal: Returns the parameters (d,) that the client uses in place of the server's.
+        alone: The parameters (d,) of the model that the client has trained alone, if it has one.
 
     Raises:
         RunError: If the records of a table don't belong to the task's samples.
@@ -112,9 +114,15 @@ def build_site(
         own = personal(torch.from_numpy(np.array(parameters)).to(training.initial()))
         return _compute_outputs(training, own, data, torch.from_numpy(rows.position))
 
+    def predict_alone(rows: Records) -> Floats:
+        assert alone is not None
+        return _compute_outputs(training, alone, data, torch.from_numpy(rows.position))
+
     counts = (0, 0) if known is None else _count_left_out(training, known, client, shard)
     train, test = select(task.train, trained_on.sort().values), select(data, positions)
-    return Site(client, train, test, training.rand, disclosure, predict, *counts)
+    return Site(
+        client, train, test, training.rand, disclosure, predict, *counts, None if alone is None else predict_alone
+    )
 
 
 def _find_part(training: Training, client: int, shard: Tensor) -> int:

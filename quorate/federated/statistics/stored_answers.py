@@ -14,16 +14,19 @@ from quorate.federated import Server
 from quorate.federated.statistics.messages import Format, split_arrays
 from quorate.statistics import Answers
 
+ANSWERS = "answers "
+"""The prefix of the notes' names. They hold histograms and small counts, so a finished run erases them."""
+
 
 def save_answers(server: Server, digest: str, total: Tensor, own: Mapping[int, Tensor]) -> None:
     """Store the sum (k,) and each site's own numbers (m,) under the hash of their query."""
     by_site = {str(site): _encode(numbers) for site, numbers in sorted(own.items())}
-    server.note(f"answers {digest}", json.dumps({"total": _encode(total), "by_site": by_site}))
+    server.note(ANSWERS + digest, json.dumps({"total": _encode(total), "by_site": by_site}))
 
 
 def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
     """Return the answers to the query with a hash; None if it has not been answered."""
-    text = server.noted(f"answers {digest}")
+    text = server.noted(ANSWERS + digest)
     if text is None:
         return None
     noted, statistic = json.loads(text), format.statistic

@@ -29,6 +29,7 @@ from quorate.engines.trace import Trace
 from quorate.federated.audits import require_data
 from quorate.federated.comparison import COMPARING
 from quorate.federated.remote_evaluation import compare
+from quorate.federated.statistics.stored_answers import ANSWERS
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder, workloads
@@ -51,6 +52,7 @@ from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.study import conduct_study, has_study, record_study
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.open_run import OpenRun
@@ -370,6 +372,13 @@ async def _serve(
                             await server.run(lambda node: compare(node, clients, parameters, recipe.comparison, where))
                         )
                         store.discard_replies()
+                    if has_study(recipe, clients, is_simulated=False):
+                        names = {number: each.name for number, each in enumerate(identity.registry.clients)}
+                        study = await server.run(
+                            lambda node: conduct_study(node, recipe, clients, parameters, where, names)
+                        )
+                        record_study(where, study)
+                    store.erase_notes(ANSWERS)
                     release_freed_memory()  # the buffers of the rounds, before the diagnosis reads the initial model
                     result = records.result(traffic)
                     if auditors is not None:

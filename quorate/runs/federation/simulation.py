@@ -20,6 +20,7 @@ from quorate.federated.comparison import COMPARING, FOLDER, Comparison
 from quorate.runs import run_folder
 from quorate.runs.federation.personal_models import keep
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.study import has_study, is_evaluated, record_study, simulate_study
 from quorate.runs.open_run import OpenRun
 from quorate.runs.privacy_ledger import with_simulated_noise
 from quorate.runs.proofs.round_archive import client_log_writer
@@ -46,7 +47,8 @@ def simulate(run: OpenRun) -> dict[str, Any]:
     ):
         clients = rounds.clients
         train = trainer if training.own_code is None else clients.train
-        comparison = Comparison(clients, training.shards, recipe.comparison, train)
+        keeps_models = is_evaluated(recipe, clients, is_simulated=True)
+        comparison = Comparison(clients, training.shards, recipe.comparison, train, keeps_models)
         simulator = simulator_of(
             recipe,
             clients,
@@ -63,6 +65,8 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         if recipe.compares_clients:
             run.log(COMPARING)
             rounds.compare(comparison.run(parameters, simulator.memory, where))
+        if has_study(recipe, clients, is_simulated=True):
+            record_study(where, simulate_study(recipe, clients, parameters, where, simulator.memory))
         found = {"one_by_one_because": list(trainer.reasons), "processes_lost": trainer.lost}
         run_folder.update(where, {name: each for name, each in found.items() if each})
         result = rounds.records.result(trace.summary())

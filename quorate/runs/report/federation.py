@@ -169,7 +169,7 @@ def served(known: Clients) -> Picture:
         worse = int(((y < x) if known.rises else (y > x)).sum())
         reading += (
             f" Right, each client that was trained alone, too: {'below' if known.rises else 'above'} the dotted line,"
-            f" {count(worse)} of {count(len(x))} would be better off alone."
+            f" {count(worse)} of {count(len(x))} have a better figure alone. On few test samples, that may be chance."
         )
     return Picture(title, figure, reading)
 

@@ -105,6 +105,10 @@ class Federated(Replicated):
         from quorate.federated.round_log import excluded_clients
 
         lines = [] if facts.get("comparison") is None else summary_lines(facts["comparison"])
+        if facts.get("evaluation") is not None:
+            from quorate.runs.federation.study import describe_study
+
+            lines += describe_study(where, facts)
         if out := excluded_clients(where):
             named = ", ".join(f"client {each['client']} in round {each['round']}" for each in out)
             check = "proof" if all(each["why"] == FORGED for each in out) else "audit"

@@ -180,8 +180,8 @@ def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
         steps.append(
             page.escaped(
                 f"Ask the operator of the server to delete, in the folder of the queue, below {names}: the folder"
-                " replies, which holds single updates, if it exists; and clients.json, which says how well the model"
-                " fits each site's data."
+                " replies, which holds single updates, if it exists; and clients.json and study.json, which say how"
+                " well the model fits each site's data."
             )
         )
     return [page.listed(steps)]

@@ -47,17 +47,18 @@ def choose_cuts(
     """
     below = np.pad(histogram.counts.cumsum(axis=1), ((0, 0), (1, 0)))
     rows_below, end = below.sum(axis=0), below.shape[1] - 1
+    (negatives, positives), rows = below.tolist(), float(rows_below[-1])
 
     def is_safe(first: int, last: int, share: float = 0.0) -> bool:
-        counts = below[:, last] - below[:, first]
-        has_rows = counts.sum() >= max(limits.min_people * rows_per_person, share * rows_below[-1], 1)
-        return bool(has_rows) and not any(is_small(each, limits.min_cell * rows_per_person) for each in counts)
+        counts = negatives[last] - negatives[first], positives[last] - positives[first]
+        has_rows = sum(counts) >= max(limits.min_people * rows_per_person, share * rows, 1)
+        return has_rows and not any(is_small(each, limits.min_cell * rows_per_person) for each in counts)
 
     middle = int(np.searchsorted(histogram.edges, threshold)) + 1
     cells = np.stack([below[:, middle], below[:, -1] - below[:, middle]])
     is_divided = cells.sum(axis=1).all() and not any(is_small(each, limits.min_cell) for each in cells.flat)
-    shares = np.linspace(0, 1, count_groups(rows_below[-1]) + 1)[1:-1]
-    quantiles = np.unique(np.abs(rows_below - shares[:, None] * rows_below[-1]).argmin(axis=1)).tolist()
+    shares = np.linspace(0, 1, count_groups(rows) + 1)[1:-1]
+    quantiles = np.unique(np.abs(rows_below - shares[:, None] * rows).argmin(axis=1)).tolist()
     calibration, roc = [0], [0]
     for first, last in pairwise([0, middle, end] if is_divided else [0, end]):
         calibration += merge_bins([first, *(each for each in quantiles if first < each < last), last], is_safe)[1:]

@@ -103,7 +103,7 @@ def test_the_command_prints_the_comparison(tmp_path, monkeypatch, capsys):
     assert "after 12 rounds of 12 clients" in out
     assert "accuracy of 12 clients" in out
     assert "federated 0." in out
-    assert "the federation is at least as good as local training" in out
+    assert "which may be chance: federated over local training" in out
     assert result(out)["comparison"] == run_folder.read(tmp_path / "run")["comparison"]
 
 

@@ -1,0 +1,170 @@
+"""The study that follows a federation's training: the model's measures with intervals, and the cohort's description."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from quorate.core.errors import QuorateError, Stopped
+from quorate.core.trees import Tree
+from quorate.engines.federated_simulator.simulator import FederationSimulator
+from quorate.exchange.exchange import Exchange
+from quorate.federated import Server
+from quorate.federated.client import Client
+from quorate.federated.round_log import read_rounds
+from quorate.federated.statistics.messages import Sums
+from quorate.federated.statistics.rounds import StatisticsRounds
+from quorate.runs import run_folder
+from quorate.runs.federation.site_names import name_local_sites
+from quorate.runs.recipe.recipe import Recipe
+from quorate.statistics import Procedure
+from quorate.statistics.results import Study, read_study, write_study
+
+T = TypeVar("T")
+
+MAX_SIMULATED_CLIENTS = 50
+"""The largest simulation whose model is evaluated with intervals."""
+_COMMON_ROWS = (
+    "The clients have no test rows of their own, so the common ones are dealt out among them, and figures by site are"
+    " about the common data. With `held_out = 0.2` in [program], they are about each client's data."
+)
+
+
+def is_evaluated(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
+    """Return whether a run ends with the evaluation of its trained model by `quorate.statistics.evaluation`."""
+    if not (recipe.compares_clients and clients.trains) or (is_simulated and clients.size > MAX_SIMULATED_CLIENTS):
+        return False
+    return clients.schema is not None
+
+
+def has_study(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
+    """Return whether `conduct_study` has anything to do."""
+    return is_evaluated(recipe, clients, is_simulated) or _is_described(recipe, clients)
+
+
+def _is_described(recipe: Recipe, clients: Client) -> bool:
+    return bool(recipe.study.describe) and clients.trains and clients.schema is not None
+
+
+async def conduct_study(
+    server: Server, recipe: Recipe, clients: Client, parameters: Tensor, where: Path, names: Mapping[int, str]
+) -> Study:
+    """Query the sites after the comparison, in which they have trained alone. What fails is missing, with a note.
+
+    Args:
+        parameters: The trained parameters (d,).
+        where: The run's folder, which holds the log of the rounds.
+        names: The names of the sites by their numbers.
+    """
+    from quorate.federated.held_out import compare_with_own_models, evaluate_model
+    from quorate.statistics import cohort
+
+    schema, notes, found = clients.schema, list[str](), dict[str, Any]()
+    assert schema is not None
+    rounds = StatisticsRounds(
+        server,
+        clients.statistics.statistics,
+        clients.uplink,
+        patience=recipe.comparison.patience,
+        optional=True,
+        first_round=len(read_rounds(where)),
+    )
+
+    async def attempt(what: str, procedure: Procedure[T]) -> T | None:
+        try:
+            return await rounds.run_if_possible(procedure)
+        except Stopped:
+            raise
+        except (QuorateError, ArithmeticError, LookupError, ValueError, MemoryError) as error:  # such as of forged sums
+            notes.append(f"{what} has failed: {error.problem if isinstance(error, QuorateError) else repr(error)}")
+            return None
+
+    if _is_described(recipe, clients):
+        description = await attempt("the cohort's description", cohort.describe(schema, recipe.study, clients.size))
+        found |= {} if description is None else description._asdict()
+    if is_evaluated(recipe, clients, isinstance(server, FederationSimulator)):
+        validation = await attempt("the evaluation", evaluate_model(schema, parameters))
+        if validation is not None and recipe.comparison.local_only:
+            gains = compare_with_own_models(schema, parameters, validation)
+            validation = await attempt("the comparison with the sites' own models", gains) or validation
+        if validation is not None:
+            warnings = (*validation.warnings, *[_COMMON_ROWS] * _shares_test_rows(clients))
+            found["validations"] = (validation.model_copy(update={"warnings": warnings}),)
+    return Study(
+        sites={site: names.get(site, f"client {site}") for site in rounds.sites},
+        target=schema.target.name,
+        event=None if schema.event is None else schema.target.categories[schema.event],
+        time=None if schema.time is None else schema.time.name,
+        notes=(*rounds.notes, *notes),
+        **found,
+    )
+
+
+def _shares_test_rows(clients: Client) -> bool:
+    """Return whether the server has the clients' data, and finds that some have no test rows of their own."""
+    shards = clients.training.shards
+    if len(shards) < 2:
+        return False
+    return any(clients.evaluator.own(client, shard).how in ("labels", "all") for client, shard in enumerate(shards))
+
+
+class _IdealSimulator(FederationSimulator):
+    """Runs queries on the clients of a finished simulation, all of which are present."""
+
+    def __init__(self, clients: Client, memory: Callable[[int], Tree]) -> None:
+        super().__init__(clients, clients.training.shards)
+        self._trained_memory = memory
+
+    def memory(self, client: int) -> Tree:
+        return self._trained_memory(client)
+
+
+def simulate_study(
+    recipe: Recipe, clients: Client, parameters: Tensor, where: Path, memory: Callable[[int], Tree]
+) -> Study:
+    """Return the study of a simulated federation. Like the comparison, it costs no virtual time and no bytes.
+
+    Args:
+        memory: Returns a client's memory after the training.
+    """
+    if not Sums.of(clients.uplink, clients.size).has_noise:
+        clients = replace(clients, uplink=Exchange(), openings=None)  # masks would not change a bit of the sums
+    simulator, names = _IdealSimulator(clients, memory), name_local_sites(recipe, clients.training.task)
+    return simulator.run(lambda server: conduct_study(server, recipe, clients, parameters, where, names))
+
+
+def describe_study(where: Path, facts: Mapping[str, Any]) -> list[str]:
+    """Return the lines for the console of what `record_study` has written."""
+    lines, study = list[str](), read_study(where)
+    if study is not None:
+        from quorate.statistics.evaluation.text import describe
+
+        lines += [line for validation in study.validations for line in describe(validation, study.sites)]
+    return [*lines, *facts["evaluation"]["notes"]]
+
+
+def record_study(where: Path, study: Study) -> None:
+    """Write `study.json` unless the study has no results, and a summary into `run.json`.
+
+    Keys:
+        rows, events: the numbers of held-out rows of all sites, and of events among them; null if they are withheld.
+        measures: by name, such as `auc`, the pooled `value`, and `lower` and `upper` of its 95 % interval.
+        verdicts: by the name of each site, whether the federated model is "better" or "worse" there than the site's
+            own, or "can't tell".
+        notes: which clients are left out, and why results are missing.
+    """
+    summary: dict[str, Any] = {"rows": None, "events": None, "measures": {}, "verdicts": {}, "notes": list(study.notes)}
+    for validation in study.validations:
+        summary |= validation.pooled.model_dump(mode="json", include={"rows", "events", "measures"})
+        summary["verdicts"] = {study.sites[site]: each.verdict for site, each in validation.gains.items()}
+    if study.validations or study.cohort is not None:
+        write_study(where, study)
+    if study.cohort is not None:
+        from quorate.runs.report.cohort_files import write_cohort_files
+
+        write_cohort_files(where, study)
+    run_folder.update(where, {"evaluation": summary})
