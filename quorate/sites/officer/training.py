@@ -14,7 +14,7 @@ from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, kind_of, kinds, who_refused
 from quorate.sites.site.costs import server_adds_noise
-from quorate.sites.site.exit_gate import ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
+from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _LISTED = 100  # messages that are printed; the file beside the page holds all
@@ -197,7 +197,9 @@ def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
     """Yield what has protected the site's statistics, if it has sent any."""
     if not found.statistics:
         return
-    if found.privacy is not None and found.privacy.secure_aggregation:
+    if any(DERIVABLE in each.get("content", "") for each in found.statistics):
+        sums = "Sums were masked, but the server can derive this site's own from them, as the rule site_sums allows."
+    elif found.privacy is not None and found.privacy.secure_aggregation:
         sums = (
             f"Sums were masked (secure aggregation): the server can read only the total of at least"
             f" {found.privacy.min_clients} sites, which are the same in all sums."
@@ -259,13 +261,14 @@ def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
 
 def _remains(found: Processing) -> str:
     here = f"its folder was not recorded: look for folders with long names in {found.home.absolute()}"
+    has_trained = bool(found.updates or not found.statistics)
     if found.training.run:
-        folder = found.folder
-        here = "nothing" if folder is None else f"{folder.absolute()}\nthe model, and the last update"
+        folder, kept = found.folder, "the model, and the last update" if has_trained else "keys, and the last query"
+        here = "nothing" if folder is None else f"{folder.absolute()}\n{kept}"
     rows = [
         ("At this site", here),
         ("At the server", f"the model, and its earlier versions (folder runs/{found.training.name} of its queue)"),
-        ("At the other sites", "the model"),
+        ("At the other sites", "the model" if has_trained else "the last query, which may hold the model"),
     ]
     rows += (
         [("Statistics", "in that folder at the server, with the figures about this site")] if found.statistics else []

@@ -53,6 +53,8 @@ OPENED = "an opening that only this site's auditor can read"
 """What a masked update carries besides, if the training has audits."""
 ENCRYPTED_ROWS = "encryption of the rows that it holds"
 """The protection of an upload of encrypted proofs that holds the site's rows."""
+DERIVABLE = "it can derive this site's own sums"
+"""What the content of a masked statistic says about the server, if the statistic separates the sites."""
 _NO_ANSWER = "no answer, only the reason why this site withholds it"
 
 
@@ -252,11 +254,11 @@ class SiteGate(ExitGate):
 
     def _describe_answer(self, reply: InMemoryReply, statistic: Statistic, contribution: Contribution) -> Passage:
         is_masked, read = MASKED in reply.messages, list[str]()
-        if is_masked:
-            read += ["the sum of all sites" + (", from which this site's part follows" * statistic.separates_sites)]
+        read += ["the sum of all sites"] if is_masked else []
         read += ["this site's own sums"] if CLEAR in reply.messages else []
         read += ["figures about this site alone"] if OWN in reply.messages else []
-        content = f"{statistic.description} (the server reads {' and '.join(read) or 'nothing'})"
+        derived = f"; {DERIVABLE}" if is_masked and statistic.separates_sites else ""
+        content = f"{statistic.description} (the server reads {' and '.join(read) or 'nothing'}{derived})"
         people = self._bound().count_people(contribution.people)
         return Passage(people or None, (SECURE_AGGREGATION,) if is_masked else (), content)
 

@@ -49,6 +49,7 @@ def test_a_query_is_repeated_with_all_sites_if_one_drops_out(kind):
     assert total(answers) == exact(range(4))
 
 
+@pytest.mark.integration
 def test_a_study_stops_without_a_site_and_continues_with_the_stored_answers():
     world = World()
     world.study(1.0)
@@ -64,6 +65,7 @@ def test_a_study_stops_without_a_site_and_continues_with_the_stored_answers():
     assert (total(first), total(second), world.kinds.count("parts")) == (exact(range(4)), exact(range(4), 2.0), 1)
 
 
+@pytest.mark.integration
 def test_sites_refuse_a_server_that_asks_again_without_one_of_them():
     world = World()
     world.study(1.0)
@@ -74,6 +76,7 @@ def test_sites_refuse_a_server_that_asks_again_without_one_of_them():
     assert world.kinds.count("sum") == 4  # the requests of the first sum only
 
 
+@pytest.mark.integration
 def test_a_server_from_a_backup_finds_round_numbers_that_sites_have_not_used():
     world = World()
     world.study(1.0, 2.0, 3.0)

@@ -18,7 +18,9 @@ from quorate.sites.site import work
 from quorate.sites.site.site import now
 from quorate.sites.site.study_rules import PeopleBound
 from tests.federated.statistics.world import Parts
-from tests.sites.site.test_exit_gate import CENTRAL, bundle, make_rules, ward, write_table  # noqa: F401
+from tests.sites.site.test_exit_gate import CENTRAL, FEATURES, bundle, make_rules, ward, write_table  # noqa: F401
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
@@ -101,3 +103,31 @@ def test_a_part_may_have_the_people_with_most_groups():
     bound = PeopleBound((2, 7, 10, 11, 12))  # 2 rows without a person; people with 5, 3, 1 and 1
     assert [bound.count_people(groups) for groups in (0, 2, 3, 7, 8, 12)] == [0, 0, 1, 1, 2, 4]
     assert [bound.count_groups(people) for people in (1, 2, 4, 5)] == [3, 8, 12, 13]
+
+
+REGRESSION = (
+    'workers = 3\n[task]\nname = "table"\nfile = "ward.csv"\ntarget = "sick"\n{}\n[program]\nname = "regression"\n{}'
+)
+MASKED = "[privacy]\nsecure_aggregation = true"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "rules", "why"),
+    [
+        (MASKED, {}, ""),
+        (f"site_effects = true\n{MASKED}", {}, "with `site_effects`, the server could find this site's own sums"),
+        (f"[study]\nleave_one_site_out = true\n{MASKED}", {}, "that needs the rule `site_sums = true`"),
+        ("", {}, "with statistics that have no secure aggregation"),
+        ("cohort = 2", {"site_sums": True}, "`min_sites = 3`, and the recipe has `cohort = 2`"),
+        (f"site_effects = true\n{MASKED}", {"site_sums": True}, "fewer than 3 complete rows for each term"),
+        (MASKED, {"epsilon_total": 8.0}, "the recipe has no noise"),
+    ],
+)
+def test_a_regression_is_refused_when_it_is_offered(query, recipe, rules, why):
+    ward = query.ward  # noqa: F811
+    write_table(ward.place.data, rows=11)
+    id, town = ward.offer(), '{name = "town", kind = "category", categories = ["A", "City", "Tinyville"]},\n'
+    features = FEATURES.replace("l2 = 0.01", "").replace("features = [\n", f"features = [\n{town}")
+    ward.site.recipe(id).write_text(REGRESSION.format(features, recipe))
+    training = ward.decide(id, **rules)
+    assert (training.state, why in training.why) == ("refused" if why else "accepted", True), training.why
