@@ -130,7 +130,7 @@ def _render_study(record: RunRecord) -> StudySections | None:
 def _list_costs(record: RunRecord) -> dict[str, str]:
     """Return what a regression has cost, by name."""
     result = record.result
-    found = {"rounds": units.count(result.steps), "bytes sent": units.size(result.bytes)}
+    found = {"rounds of the fit": units.count(result.steps), "bytes sent": units.size(result.bytes)}
     return found | {"wall time": units.seconds(result.wall_seconds)}
 
 

@@ -10,4 +10,5 @@ from quorate.runs.report.run_record import RunRecord
 
 def tables(record: RunRecord) -> Iterator[str]:
     """Yield the findings."""
-    yield str(macros().section("Self-check", macros().bullets(record.facts["self_check"]["lines"])))
+    if not record.is_regression:  # it takes no steps to compare
+        yield str(macros().section("Self-check", macros().bullets(record.facts["self_check"]["lines"])))

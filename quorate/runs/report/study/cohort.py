@@ -27,10 +27,7 @@ def list_notes(cohort: Cohort, tables: Sequence[Table]) -> list[str]:
     texts = [text for table in tables for row in (table.heads, *(each.cells for each in table.rows)) for text in row]
     notes = ["SD: standard deviation."] if any(row.kind == "mean" for row in cohort.rows) else []
     if any(WITHHELD in part for text in texts for part in text):
-        notes.append(
-            f"{WITHHELD} Withheld to protect people: the value rests on too few of them, or a count below"
-            f" {cohort.min_cell} could be derived from it."
-        )
+        notes.append(f"{WITHHELD} Withheld to protect groups of fewer than {cohort.min_cell} people.")
     return [*notes, *cohort.notes]
 
 
@@ -51,6 +48,8 @@ def _build(study: Study, cohort: Cohort, caption: str, chosen: Sequence[int]) ->
     rows = []
     for variable, group in groupby((row for row in cohort.rows if row is not sizes), lambda row: row.variable):
         lines = [row for row in group if row.kind != "missing" or any(cell.count != 0 for cell in row.cells)]
+        if variable == study.target and any(cohort.columns[i].outcome is not None for i in chosen):
+            continue  # the headings say the same
         if lines and lines[0].kind in ("category", "missing"):
             rows.append(Row((variable, "n (%)"), kind="heading"))
         rows += [_build_row(line, chosen, study.units.get(variable, "")) for line in lines]
@@ -86,5 +85,8 @@ def _format_count(cell: Cell, with_share: bool = True) -> str:
 def _format_mean(cell: Cell, decimals: int) -> Text:
     if cell.mean is None:
         return "no values" if cell.count == 0 else WITHHELD, ""
+    if cell.count is None:  # the values are rounded, so zeros at their end mean nothing
+        values = (cell.mean, cell.std or 0.0)
+        decimals = next((i for i in range(decimals) if all(round(each, i) == each for each in values)), decimals)
     spread = WITHHELD if cell.std is None else format_number(cell.std, decimals)
     return f"{format_number(cell.mean, decimals)} ({spread})", ""

@@ -11,7 +11,6 @@ from quorate.runs.report.study.numbers import (
     format_estimate,
     format_number,
     format_percent,
-    format_ratio,
 )
 from quorate.statistics.results import Estimate, Performance, Study, Validation
 
@@ -22,7 +21,8 @@ class Measure:
 
     Args:
         title: Its name inside a sentence.
-        form: "index" has three decimals, "share" is a percentage, and "amount" has the outcome's unit.
+        form: "index" has three decimals, "ratio" at least two, "share" is a percentage,
+            and "amount" has the outcome's unit.
         chance: The value of a model that knows nothing, which forest plots mark.
     """
 
@@ -42,17 +42,17 @@ class Measure:
             return format_estimate(estimate, lambda value: format_number(value, 3))
         if self.form == "share":
             return format_estimate(estimate, format_percent)
-        return format_ratio(estimate) if self.form == "ratio" else format_amount(estimate)
+        return format_amount(estimate, least_decimals=2 if self.form == "ratio" else 0)
 
 
 MEASURES = {
-    "auc": Measure("AUC", "How often a row with the event ranks above one without; 0.5 is chance", "index", 0.5),
+    "auc": Measure("AUC", "How often an event ranks above a non-event; 0.5 is chance", "index", 0.5),
     "concordance": Measure("concordance", "How often earlier events have higher risks; 0.5 is chance", "index", 0.5),
     "r2": Measure("R\N{SUPERSCRIPT TWO}", "The share of the outcome's variance that is explained", "index", 0.0),
     "rmse": Measure("RMSE", "The root of the mean squared error, in the outcome's unit"),
     "mae": Measure("mean absolute error", "In the outcome's unit"),
     "brier": Measure("Brier score", "The mean squared error of the probabilities; lower is better", "index"),
-    "calibration_slope": Measure("calibration slope", "1 is ideal; below 1, predictions are too extreme"),
+    "calibration_slope": Measure("calibration slope", "1 is ideal; below 1, predictions are too extreme", "ratio"),
     "mean_error": Measure("mean error", "0 is ideal; above 0, predictions are too low"),
     "observed_over_expected": Measure("observed / expected", "1 is ideal; above 1, predictions are too low", "ratio"),
     "sensitivity": Measure("sensitivity", "Rows with the event that are predicted to have it", "share"),

@@ -58,10 +58,10 @@ def format_estimate(estimate: Estimate, write: Callable[[float], str]) -> tuple[
     return write(estimate.value), f"{write(estimate.lower)} to {write(estimate.upper)}"
 
 
-def format_amount(estimate: Estimate) -> tuple[str, str]:
+def format_amount(estimate: Estimate, least_decimals: int = 0) -> tuple[str, str]:
     """Format an estimate of any size, with enough decimals for two digits of its interval's width."""
     decimals = count_decimals(_width(estimate), 2) if _width(estimate) else count_decimals(estimate.value, 3)
-    return format_estimate(estimate, lambda value: format_number(value, decimals))
+    return format_estimate(estimate, lambda value: format_number(value, max(decimals, least_decimals)))
 
 
 def format_ratio(estimate: Estimate) -> tuple[str, str]:

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+_SHORT = 32  # lines
+
 Text = tuple[str, str]
 """A main text, and a smaller one that explains it or gives its interval."""
 
@@ -33,6 +35,11 @@ class Table:
     corner: str
     heads: Sequence[Text]
     rows: Sequence[Row]
+
+    @property
+    def is_short(self) -> bool:
+        """Whether a printed page should not end inside it."""
+        return sum(1 + any(small for _, small in row.cells) for row in self.rows) <= _SHORT
 
     def split(self, most: int) -> list[Table]:
         """Return tables of similar width with at most so many columns besides the labels; [] without columns."""

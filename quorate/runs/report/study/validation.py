@@ -24,6 +24,7 @@ from quorate.statistics.results import Performance, Study, Validation
 
 ALL_SITES = "All sites"
 VERDICTS = {"better": "yes", "worse": "no", "can't tell": "can't tell"}
+_WITHOUT_THE_SITE = "This federated model was fitted without the site, which understates what the site gains."
 _MEASURES = 4  # columns that fit on A4
 
 
@@ -128,7 +129,8 @@ def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]
     heads = ("Site", "Worth it?", f"Difference in {measure.title} (95% CI)")
     title = f"Gain from federating, {name_design(validation).lower()}"
     forest = Forest(title, heads, rows, axis, "Federated minus own model", 0.0)
-    return forest, group_notes([(site, gain.note) for site, gain in named])
+    notes = [_WITHOUT_THE_SITE] * (validation.design == "leave_one_site_out")
+    return forest, notes + group_notes([(site, gain.note) for site, gain in named])
 
 
 def _format(performance: Performance, name: str) -> Text:
