@@ -311,6 +311,7 @@ class StudySettings(_Settings):
         min_cell: The smallest count, other than 0, that is shown or can be derived.
         times: The grid of Kaplan-Meier curves, in the unit of the task's `time`; empty: chosen from the data.
         curves_by: A column of categories, each of which gets a Kaplan-Meier curve.
+        units: The units that the report names, by column, such as `{age = "year"}`. Nothing is converted.
     """
 
     folds: int = Field(default=0, ge=0, le=20)
@@ -319,6 +320,7 @@ class StudySettings(_Settings):
     min_cell: int = Field(default=5, ge=1)
     times: tuple[float, ...] = ()
     curves_by: str = ""
+    units: dict[str, str] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _require_several_folds(self) -> Self:

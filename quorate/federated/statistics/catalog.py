@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.federated.statistics.records import find_schema
 from quorate.statistics import Statistic
+from quorate.tasks.records import Schema
 from quorate.training.training import Training
 
 
@@ -25,6 +27,7 @@ def build_statistics(
     schema, found = find_schema(training), list[Statistic]()
     if schema is None:
         return found
+    check_units(schema, study)
     if not trains_model(program):
         from quorate.statistics import cohort
         from quorate.statistics.regression.plan import plan_regression
@@ -39,6 +42,17 @@ def build_statistics(
 
         found += cohort.build_statistics(schema, study, size)
     return found
+
+
+def check_units(schema: Schema, study: StudySettings) -> None:
+    """Refuse a unit of a column that is not a numeric predictor or the time."""
+    numeric = [each.name for each in (*schema.predictors, schema.time) if each is not None and not each.categories]
+    for name in study.units:
+        if name not in numeric:
+            hint = suggestion(name, numeric) if numeric else "leave out `units`"
+            raise RecipeError(
+                f"`units` in [study] names `{name}`, which is neither a numeric predictor nor `time`", hint
+            )
 
 
 def trains_model(program: Mapping[str, Any]) -> bool:

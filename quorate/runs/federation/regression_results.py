@@ -53,6 +53,7 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         target=schema.target.name,
         event=None if schema.event is None else schema.target.categories[schema.event],
         time=None if schema.time is None else schema.time.name,
+        units=recipe.study.units,
         regression=regression,
         validations=tuple(found.validations),
         notes=tuple(notes),
