@@ -31,6 +31,7 @@ NAVIGATION = {
     "What if my machines are slow or small?": ["compression", "parallel", "placement"],
     "What if the data must stay where it is?": [
         "federated",
+        "studies",
         "own-training",
         "vertical",
         "privacy",

@@ -6,6 +6,7 @@ checked in its place; what is neither there nor a program of `PROGRAMS` is an er
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import tomllib
@@ -158,6 +159,9 @@ def play(page: str, here: Session) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if session(text)])
 def test_a_page_s_commands_work_one_after_the_other(page, server, tmp_path):
+    for name in sorted(set(re.findall(r"\$QUORATE_DATA/(\w+)/", PAGES[page]))):
+        if not (os.environ.get("QUORATE_DATA") and Path(os.environ["QUORATE_DATA"], name).is_dir()):
+            pytest.skip(f"QUORATE_DATA names no folder with {name}/")
     here = Session(tmp_path, server)
     if page.startswith(IN_A_CLONE):
         here.clone(".")
