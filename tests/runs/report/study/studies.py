@@ -65,7 +65,10 @@ def make_study(sites: int = 4, terms: int = 3, name: str = "x") -> Study:
         CohortRow(variable=f"age {name}", kind="mean", cells=(Cell(mean=53.51, std=9.42),) * len(columns)),
         CohortRow(variable=f"age {name}", kind="missing", cells=(Cell(count=0, share=0.0),) * len(columns)),
         CohortRow(
-            variable=name, kind="category", category=name, cells=(Cell(count=726, share=0.605), *[Cell()] * rest)
+            variable=f"sex {name}",
+            kind="category",
+            category=name,
+            cells=(Cell(count=726, share=0.605), *[Cell()] * rest),
         ),
     )
     coefficients = (
