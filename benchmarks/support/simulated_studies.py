@@ -121,7 +121,7 @@ def draw_sample(rng: np.random.Generator, outcome: Outcome, people: int, shift: 
         target, predictions = 120 + 10 * (x + noise), [121 + 9 * s for s in scores]
     elif outcome == "count":
         mean = np.exp(0.8 + 0.3 * x)
-        target = (special.pdtr(np.arange(30), mean[:, None]) < uniform[:, None]).sum(axis=1)
+        target = (special.pdtr(np.arange(20), mean[:, None]) < uniform[:, None]).sum(axis=1)
         predictions = [np.exp(0.85 + 0.35 * s) for s in scores]
     else:
         until_event, until_censoring = -np.log(uniform) * np.exp(-0.7 * x), rng.exponential(1.5, len(x))
