@@ -13,6 +13,7 @@ from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
+from quorate.statistics.evaluation.findings import align_with_cohort
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Study, write_study
@@ -59,7 +60,7 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         notes=tuple(notes),
         **({} if found.description is None else found.description._asdict()),
     )
-    write_study(run.where, study)
+    write_study(run.where, align_with_cohort(study))
     if study.cohort is not None:
         write_cohort_files(run.where, study)
     rows = [[getattr(each, name) for name in _COLUMNS] for each in regression.coefficients]

@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks.support.simulated_studies import Sample, draw_sample, evaluate_samples
 from quorate.statistics import Disclosure
+from quorate.statistics.evaluation.findings import align_with_cohort
+from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, Study
 
 LIMITS = Disclosure(min_cell=5, min_people=10)
 
@@ -65,7 +67,7 @@ def test_a_site_with_few_events_sends_its_rows_only_and_the_smallest_other_site_
     assert few.note == "all measures are withheld: fewer than 5 people with the event, or without it"
     assert (large.events, len(large.measures), large.note) == (30, 7, "")
     assert cover.events is None
-    assert cover.measures.keys() == {"auc", "brier", "calibration_slope"}
+    assert cover.measures.keys() == {"auc", "brier", "calibration_slope", "accuracy"}
     for value in (cover.measures["auc"].value, found.gains[2].difference.value):
         assert value == round(value, 2)
     assert (found.gains[0].difference, found.gains[0].verdict) == (None, "can't tell")
@@ -92,3 +94,13 @@ def test_a_site_with_one_outcome_has_the_measures_that_are_defined():
     found = evaluate_samples([make_sample(0, 0, 10, 30), make_sample(20, 10, 10, 30)], limits=LIMITS)
     assert found.by_site[0].events == 0
     assert found.by_site[0].measures.keys() == {"brier", "observed_over_expected", "specificity", "accuracy"}
+
+
+def test_events_that_the_cohorts_table_withholds_are_not_in_a_validation_of_the_same_rows():
+    found = evaluate_samples([make_sample(20, 10, 10, 30)] * 2, limits=LIMITS, design="apparent")
+    row = CohortRow(variable="y", kind="category", category="yes", cells=(Cell(count=30), Cell()))
+    cohort = Cohort(columns=(CohortColumn(site=0), CohortColumn(site=1)), rows=(row,), min_cell=5)
+    study = Study(sites={}, target="y", event="yes", cohort=cohort, validations=(found,))
+    shown, withheld = align_with_cohort(study).validations[0].by_site.values()
+    assert shown == found.by_site[0]
+    assert (withheld.events, withheld.measures.keys()) == (None, {"auc", "brier", "calibration_slope", "accuracy"})
