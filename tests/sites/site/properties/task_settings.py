@@ -3,13 +3,16 @@
 A generator takes the choices and the plan of the data folder. None leaves the setting out.
 """
 
+from itertools import count
 from typing import NamedTuple
 
+from tests.sites.site.properties.choices import Choices
 from tests.sites.site.properties.formats import FEATURES
 
 MODELS = {"text": "models/bert", "images": "models/resnet", "language_model": "models/gpt2"}
 """The folders of tiny pretrained models, by task."""
 OWN_CODE = "net.py:Net"
+_PLACES = count()
 
 
 class Kind(NamedTuple):
@@ -81,13 +84,15 @@ def column(usual):
     return generate
 
 
-def _listed(name):
-    return name and ["age", name]
+def seldom(generate):
+    """Return a generator that mostly leaves its setting out, and changes no other choice of a case."""
 
+    def generate_seldom(draw, folder):
+        own = Choices(repr((draw.getstate(), place)))
+        return generate(own, folder) if own.chance(0.08) else None
 
-def _conditions(draw, folder):
-    name = column((None, None, None, "age"))(draw, folder)
-    return name and {name: {"missing": False}}
+    place = next(_PLACES)
+    return generate_seldom
 
 
 CLASSES = {"name": "label", "kind": "category", "categories": ["no", "yes"]}
@@ -163,15 +168,15 @@ TASKS = {
             "l2": _L2,
             "categories": one(None, {"label": ["no", "yes"]}, rare=({"diagnosis": ["flu"]}, {"income": ["1"]})),
             "features": lambda draw, folder: table_features(draw, folder) if draw.chance(0.5) else None,
-            "predictors": lambda draw, folder: _listed(column((None,))(draw, folder)),
-            "rows": _conditions,
-            "group": column((None,)),
-            "time": column((None,)),
-            "event": one(None, rare=("no",)),
-            "threshold": one(None, rare=(0.2,)),
-            "class_weights": one(None, rare=("balanced", {"yes": 2.0})),
-            "split_seed": one(None, 1),
-            "preprocessing": one(None, rare=("0.3",)),
+            "predictors": seldom(lambda draw, folder: ["age", column(("ward",))(draw, folder)]),
+            "rows": seldom(lambda draw, folder: {column(("age",))(draw, folder): {"missing": False}}),
+            "group": seldom(column(("patient",))),
+            "time": seldom(column(("weight",))),
+            "event": seldom(one("no")),
+            "threshold": seldom(one(0.2)),
+            "class_weights": seldom(one("balanced", {"yes": 2.0})),
+            "split_seed": seldom(one(1)),
+            "preprocessing": seldom(one("0.3")),
             **_TABLE_FILE,
         },
     ),
