@@ -214,6 +214,7 @@ def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = Non
     is_old = str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3."))
     recipe = replace(recipe, old_reading=True) if is_old else recipe
     recipe = recipe if "splits" in facts else replace(recipe, old_splits=True)
+    recipe = replace(recipe, is_proven=True) if PROOF in facts else recipe
     if "encryption_library" in facts:
         recipe = replace(recipe, encryption_library=facts["encryption_library"])
     if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):

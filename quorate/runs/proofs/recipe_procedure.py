@@ -105,7 +105,7 @@ class RecipeProcedure:
                 "the codec `adaptive` depends on the speed of the network, so that its choice can't be reproduced",
                 "name a codec",
             )
-        self.steps, self._recipe, self._size, self._data = steps, recipe, size, data
+        self.steps, self._recipe, self._size, self._data = steps, replace(recipe, is_proven=True), size, data
         self._training: tuple[Rand, Training] | None = None
         self.compares_bits = plan.needs_equal_machines
         self.secret_state = plan.secret_state
@@ -180,15 +180,18 @@ class RecipeProcedure:
     def _omit(self, table: dict[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
+    def choose_splits(self, job: Job) -> RecipeProcedure:
+        """Return this training with a table split as before stratified splits, if only that gives the job's data."""
+        if self._recipe.tables["task"]["name"] != "table" or data_root(self.data).hex() == job.data:
+            return self
+        old = RecipeProcedure(replace(self._recipe, old_splits=True), self._size, self._data)
+        old.rules = "those of earlier versions for splitting tables"
+        return old if data_root(old.data).hex() == job.data else self
+
     def choose_reading(self, job: Job) -> RecipeProcedure:
-        """Return this training with the job's seed, or with tables as earlier versions read them, to get its data."""
+        """Return this training with files read as versions up to 0.3 read them, if only that gives the job's data."""
         if data_root(self.data).hex() == job.data:
             return self
-        if self._task.records is not None:  # the test rows of a table follow the seed
-            for recipe in (replace(self._recipe, seed=job.rand.seed), replace(self._recipe, old_splits=True)):
-                other = RecipeProcedure(recipe, self._size, self._data)
-                if data_root(other.data).hex() == job.data:
-                    return other
         old = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
         old.rules = "those of versions up to 0.3 for reading tables and labels"
         return old if data_root(old.data).hex() == job.data else self

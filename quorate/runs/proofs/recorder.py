@@ -56,7 +56,7 @@ def settings(
     entry: dict[str, Any] = {"job": job.model_dump(mode="json"), "room": disk_limit, "differences": compress}
     entry |= {"omitted": list(procedure.secret_state)} if procedure.secret_state else {}
     exact = recipe.simulator if recipe.is_exact(size) else recipe.simulator.model_copy(update={"batching": "exact"})
-    return replace(recipe, seed=job.rand.seed, simulator=exact), {KEY: entry}
+    return replace(recipe, seed=job.rand.seed, simulator=exact, is_proven=True), {KEY: entry}
 
 
 def require_cpu(recipe: Recipe) -> None:

@@ -122,6 +122,7 @@ class Recipe:
             whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
         old_splits: whether it is that of a run that began before the rows of tables were split by seed and stratum; see
             `quorate.tasks.data.split_options.SplitOptions`.
+        is_proven: whether the run has a proof. Its seed then follows from the data, so tables are split with seed 0.
         encryption_library: the library of homomorphic encryption with which a stored run began.
         has_default_cohort: whether the program has a `cohort` that was not given, which is at most all workers.
     """
@@ -153,6 +154,7 @@ class Recipe:
     has_default_cohort: bool = field(default=False, compare=False)
     study: StudySettings = field(default_factory=StudySettings)
     old_splits: bool = field(default=False, compare=False)
+    is_proven: bool = field(default=False, compare=False)
 
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""
@@ -217,7 +219,8 @@ class Recipe:
             self.tables["partition"]["name"] == "natural",
         )
         with ExitStack() as stack:
-            stack.enter_context(use_split_options(SplitOptions(self.seed, held_out, is_natural, self.old_splits)))
+            seed = 0 if self.is_proven else self.seed
+            stack.enter_context(use_split_options(SplitOptions(seed, held_out, is_natural, self.old_splits)))
             if self.old_reading:
                 from quorate.tasks.readers.old_reading import use_old_reading
 

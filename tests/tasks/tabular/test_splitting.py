@@ -8,6 +8,8 @@ import torch
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.federated.evaluation import split_samples, split_validation_samples
+from quorate.proofs.procedure import job_of
+from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.stratified import Splitter
 from tests.tasks.data_gate.sites import load_guarded, table
@@ -21,6 +23,15 @@ def test_each_class_gets_its_share_and_the_split_follows_the_seed(tmp_path):
     assert [each.test.y.bincount().tolist() for each in tasks] == [[16, 4]] * 2
     assert list_marks(tasks[0].records.test) != list_marks(tasks[1].records.test)
     assert torch.equal(load(tmp_path, None, {"seed": 1}, split_seed=0).test.x, tasks[0].test.x)
+
+
+def test_a_proof_has_the_same_rows_whatever_seed_follows_from_them(tmp_path):
+    draw_patients().write_csv(tmp_path / "t.csv")
+    recipe = build_recipe(tmp_path, {"seed": 3})
+    procedure, earlier = (RecipeProcedure(each, 1, tmp_path) for each in (recipe, replace(recipe, old_splits=True)))
+    job = job_of(earlier, "0" * 32, 1)
+    assert torch.equal(procedure.training(job.rand).task.train.x, procedure.data.x)
+    assert torch.equal(procedure.choose_splits(job).data.x, earlier.data.x)
 
 
 def test_each_row_has_the_same_chance():
