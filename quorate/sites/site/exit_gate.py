@@ -174,6 +174,10 @@ class SiteGate(ExitGate):
                 few = f"its validation data have fewer {rules.counted} than `min_people = {rules.min_people}`"
                 self._log(Problem(f"measures for early stopping stay at this site: {few}"))
                 return replace(clients, withholds_measures=True)
+            if clients.pooled is not None and clients.protected is None and not rules.site_sums:  # such as histograms
+                why = violations.describe_site_sums("a pooled measure and no secure aggregation")
+                self._log(Problem(f"measures for early stopping stay at this site: {why}"))
+                return replace(clients, withholds_measures=True)
             return clients
         self._log(Problem(f"measures of the model's quality stay at this site: {self._no_measures}"))
         trusts_server = rules.trust_server_noise and costs.server_adds_noise(self._recipe.privacy)

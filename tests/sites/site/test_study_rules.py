@@ -12,6 +12,7 @@ from quorate.engines.grpc.client_storage import ClientStore
 from quorate.federated import Request
 from quorate.federated import client as federated_client
 from quorate.federated.statistics.messages import Format, Reason, Sums
+from quorate.network.serialization import deserialize, map_tensor
 from quorate.runs.federation import client as client_module
 from quorate.sites.officer import report
 from quorate.sites.site import work
@@ -131,3 +132,11 @@ def test_a_regression_is_refused_when_it_is_offered(query, recipe, rules, why):
     ward.site.recipe(id).write_text(REGRESSION.format(features, recipe))
     training = ward.decide(id, **rules)
     assert (training.state, why in training.why) == ("refused" if why else "accepted", True), training.why
+
+
+@pytest.mark.parametrize("site_sums", [False, True])
+def test_unmasked_histograms_for_early_stopping_need_the_rule_for_own_sums(query, site_sums):
+    ward = query.ward  # noqa: F811
+    (reply,) = ward.take_part(ward.offer('[early_stopping]\nmetric = "auc"'), [("train", 0, {})], site_sums=site_sums)
+    sums = deserialize(reply.tensors, map_tensor(ward.place.home / ("a" * 32) / "reply", reply.bytes))["sums"][0]
+    assert bool(sums.any()) == site_sums
