@@ -99,6 +99,7 @@ async def conduct_study(
         target=schema.target.name,
         event=None if schema.event is None else schema.target.categories[schema.event],
         time=None if schema.time is None else schema.time.name,
+        units=recipe.study.units,
         notes=(*rounds.notes, *notes),
         **found,
     )
