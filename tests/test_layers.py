@@ -43,6 +43,7 @@ MAY_WAIT = (
     "federated/__init__.py",
     "federated/client_manager.py",
     "federated/encrypted_proofs/rounds.py",
+    "federated/fold_server.py",
     "federated/remote_evaluation.py",
     "federated/secure_rounds.py",
     "federated/statistics/attempts.py",
@@ -50,6 +51,7 @@ MAY_WAIT = (
     "runs/federation/auditor.py",
     "runs/federation/relayed_client.py",
     "runs/federation/study.py",
+    "runs/validation/federation.py",
     "serving/private/federation.py",
 )
 MAY_SEED = (

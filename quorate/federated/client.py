@@ -23,7 +23,7 @@ from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
 from quorate.core.registry import settings
 from quorate.core.settings import StudySettings
-from quorate.core.trees import Tree, branch, leaf, map_tree
+from quorate.core.trees import Tree, branch, flatten, leaf, map_tree
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
@@ -36,6 +36,7 @@ from quorate.federated.baselines import train_locally
 from quorate.federated.client_measures import MEASURE, asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split_samples, split_validation_samples
 from quorate.federated.example_checks import check_examples
+from quorate.federated.folds import Fold, FoldRows, read_fold
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.own_work import require_plain_work, train_by_own_code
@@ -43,6 +44,7 @@ from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_m
 from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
+from quorate.federated.round_settings import least_samples
 from quorate.federated.sample_gradient import SampleGradient
 from quorate.federated.statistics import is_of_study, is_query
 from quorate.federated.statistics.catalog import build_statistics, trains_model
@@ -50,7 +52,7 @@ from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.records import build_site, find_schema
 from quorate.federated.statistics.site import OnContribution, SiteStatistics
 from quorate.federated.update_pieces import is_large_update
-from quorate.privacy.secure_aggregation import KINDS, Participant, Participants
+from quorate.privacy.secure_aggregation import KINDS, Participant, Participants, Refused
 from quorate.statistics import Disclosure, Site
 from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
@@ -68,6 +70,7 @@ if TYPE_CHECKING:
 BUFFERS = "buffers"
 """Where a client's memory holds its own running statistics."""
 _OWN_STATE = "own_state"  # where it holds the state of the user's training function
+_FOLD = "fold"  # where it names the training of a validation to which it belongs
 _NO_SAMPLES = torch.empty(0, dtype=torch.int64)
 
 
@@ -169,6 +172,30 @@ class Client:
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
         return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
+
+    @cached_property
+    def fold_rows(self) -> FoldRows:
+        """The division of the training rows for a cross-validation; the task must have a `schema`."""
+        assert self.schema is not None
+        return FoldRows(self.training, self.schema, self.study.folds)
+
+    def _find_fold(self, numbers: Mapping[str, float]) -> Fold | None:
+        """Return the training of a validation to which a request with these numbers belongs; see `read_fold`."""
+        return read_fold(numbers, self.study, self.size)
+
+    def _enter_training(self, task: ClientTask) -> ClientTask:
+        """Return a request to train with the memory of its own training, which is empty when a fold begins.
+
+        Raises:
+            Refused: If too few of the client's samples are in this training.
+        """
+        fold = self._find_fold(task.request.numbers)
+        if fold is not None:
+            least = max(1, least_samples((self.program or {}).get("require")))
+            if self.local(task.client, task.request.round, task.shard, task.request.numbers).samples < least:
+                raise Refused(f"without {fold.describe()}, this client has fewer than {least:g} samples to train on")
+        known = {name: float(each) for name, each in flatten(branch(task.memory, _FOLD)).items()}
+        return task if known == ({} if fold is None else fold.numbers) else task._replace(memory={})
 
     def require_known(self, kind: str) -> None:
         """Refuse a kind of request that belongs to a training, if the recipe has none.
@@ -289,12 +316,14 @@ class Client:
         Returns:
             The results in the order of the tasks.
         """
-        results: dict[int, Result] = {}
+        results, tasks = dict[int, Result](), list(tasks)
         for place, task in enumerate(tasks):
             try:
                 self.require_known(task.request.kind)
                 if is_of_study(task.request.kind):
                     results[place] = task.memory, self._take_part_in_study(task)
+                elif task.request.kind == "train":
+                    tasks[place] = self._enter_training(task)
             except QuorateError as error:
                 results[place] = error
         rounds = [place for place, task in enumerate(tasks) if task.request.kind == "train" and place not in results]
@@ -417,7 +446,7 @@ class Client:
             shard: (n,), positions of all samples of the client.
             numbers: of the request.
         """
-        training, trained_on = self.training, self._trained_on(client, shard)
+        training, trained_on = self.training, self._trained_on(client, shard, self._find_fold(numbers))
         weights = training.train.sampling_weights
         return Local(
             client,
@@ -437,8 +466,11 @@ class Client:
     def _all_samples(self) -> Tensor:
         return torch.arange(self.training.samples)
 
-    def _trained_on(self, client: int, shard: Tensor) -> Tensor:
-        return self._all_samples if self.replicated else self._split(client, shard)[0]
+    def _trained_on(self, client: int, shard: Tensor, fold: Fold | None = None) -> Tensor:
+        positions = self._all_samples if self.replicated else self._split(client, shard)[0]
+        if fold == Fold("leave_one_site_out", client):
+            return _NO_SAMPLES
+        return positions if fold is None else self.fold_rows.exclude(positions, fold)
 
     def _split(self, client: int, shard: Tensor) -> tuple[Tensor, Tensor]:
         """Return the positions of a client's training and validation samples; its test samples are in neither."""
@@ -559,7 +591,9 @@ class Client:
                 state = map_tree(Tensor.clone, branch(before, name)) if name in before else self.uplink.init(update)
                 dense = update if isinstance(self.uplink.codec, Identity) else materialized(update)
                 messages[name], states[name] = self.uplink.encode(dense, state, at)
-            numbers = {"samples": float(self.samples(client, task.shard)), "steps": float(done.steps)}
+            fold = self._find_fold(request.numbers)
+            named = {} if fold is None else fold.numbers
+            numbers = {"samples": float(len(self._trained_on(client, task.shard, fold))), "steps": float(done.steps)}
             numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
                 outcome.numbers
             )
@@ -575,10 +609,10 @@ class Client:
                 messages, numbers = protect(messages, numbers, request, own)
         except QuorateError as error:
             return error
-        return (
-            {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers, **kept},
-            InMemoryReply(client, request.round, messages, numbers),
-        )
+        memory = {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers, **kept}
+        if named and flatten(memory):
+            memory[_FOLD] = {name: torch.tensor(value) for name, value in named.items()}
+        return memory, InMemoryReply(client, request.round, messages, numbers | named)
 
     def _prove(
         self, task: ClientTask, update: Tensor, numbers: Mapping[str, float]

@@ -17,7 +17,7 @@ _NAME = "held_out"
 _PARAMETERS = "parameters"
 
 
-def _find_outcome(schema: Schema) -> Outcome:
+def find_outcome(schema: Schema) -> Outcome:
     """Return what a trained model predicts: it is a classifier even if its table has a column of times."""
     return "binary" if schema.event is not None else "classes" if schema.target.categories else "number"
 
@@ -69,18 +69,18 @@ class _OwnModel:
 def build_held_out_statistics(schema: Schema, parameters: int) -> list[Statistic]:
     """Return the statistics of the two procedures below, for a model with so many parameters."""
     model = _FederatedModel(schema, parameters)
-    return build_statistics(_NAME, schema, model, outcome=_find_outcome(schema), baseline=_OwnModel(schema))
+    return build_statistics(_NAME, schema, model, outcome=find_outcome(schema), baseline=_OwnModel(schema))
 
 
 def evaluate_model(schema: Schema, parameters: Tensor) -> Procedure[Validation]:
     """Measure the model with these parameters (d,), pooled and by site."""
-    arguments, outcome = _to_arguments(parameters), _find_outcome(schema)
+    arguments, outcome = _to_arguments(parameters), find_outcome(schema)
     return evaluate(_NAME, arguments, "held_out", schema=schema, outcome=outcome, threshold=schema.threshold)
 
 
 def compare_with_own_models(schema: Schema, parameters: Tensor, validation: Validation) -> Procedure[Validation]:
     """Add each site's gain to the result of `evaluate_model`, after the sites have trained alone."""
-    return evaluate_gains(_NAME, _to_arguments(parameters), validation, _find_outcome(schema))
+    return evaluate_gains(_NAME, _to_arguments(parameters), validation, find_outcome(schema))
 
 
 def _to_arguments(parameters: Tensor) -> Arrays:

@@ -25,6 +25,8 @@ from quorate.training.device_gradient import DeviceGradient
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
 
+FIRST_ROUND = "first_round"
+"""A number of a request: the first round of its training, if the run has had another training before."""
 _NO_STATE: Tree = {}
 
 
@@ -142,7 +144,7 @@ class Local:
             trainable,
             None if allowed is None else math.ceil(share * allowed),
             smallest_batch=self.smallest_batch,
-            rounds_before=self.round,
+            rounds_before=self.round - int(self.numbers.get(FIRST_ROUND, 0)),
         )
 
     def accumulation(self, at: Tensor, samples: Tensor) -> LocalWork:

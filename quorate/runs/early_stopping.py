@@ -77,24 +77,6 @@ def require_selection(recipe: Recipe, training: Training) -> None:
     settings.with_direction(read_directions(task.metrics))
 
 
-def require_client_measure(recipe: Recipe, training: Training) -> None:
-    """Refuse early stopping of a federation by a metric that its clients can't measure.
-
-    Raises:
-        RecipeError: With those that they can.
-    """
-    task = training.task
-    # A server without data may not know what its clients measure.
-    if recipe.early_stopping.metric is None or (task.train.absent and task.records is None):
-        return
-    from quorate.federated.client_measures import asks_for_measures
-    from quorate.federated.pooled_measures import list_pooled_measures, require_unchecked
-
-    known = "accuracy" if "accuracy" in task.metrics else "loss"
-    asks_for_measures(recipe.early_stopping, known, list_pooled_measures(task))
-    require_unchecked(task, bool(recipe.program.keywords.get("audits")) or recipe.record.commitments != "none")
-
-
 def find_selection_data(task: Any) -> str:
     """Return the data on which early stopping selects a loaded task's model: "validation" or "test"."""
     return "test" if task.validation is None and task.early_stopping.validation is None else "validation"

@@ -27,6 +27,7 @@ from quorate.runs.self_check import run_self_check
 from quorate.runs.special_parameters import check_parameters
 from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
+from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, facts_of, lines_of
 from quorate.tasks.data.samples import WrongType
@@ -149,6 +150,7 @@ def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -
     size, kind = recipe.workers, workloads.of(recipe, recipe.workers)
     kind.require_possible(recipe, training)
     check_parameters(recipe, training)
+    trainings = check_study(recipe, training)
     with _threads(recipe.simulator.threads):
         recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=True)
     if is_changed:
@@ -158,6 +160,7 @@ def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -
     notes += [
         ("warning" if isinstance(each, Problem) else "model", each) for each in describe_selection(recipe, training)
     ]
+    notes += [("study", each) for each in trainings]
     notes += [("" if number else "self-check", line) for number, line in enumerate(findings.describe())]
     try:
         found = forecast(recipe, size, training)

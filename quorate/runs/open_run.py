@@ -30,6 +30,7 @@ from quorate.runs.observers import observed
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.runs.special_parameters import note_unused_parameters
+from quorate.runs.validation import has_study
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -329,6 +330,8 @@ class Records:
         self.record.close()  # the report reads its files
         if parameters is not self.parameters and not isinstance(parameters, str):
             self.record.measure_again(parameters, self.measures)
+        if has_study(run.recipe) and not run.recipe.plan(run.size).federated:
+            import_module("quorate.runs.validation.workers").conduct_study(run)  # by name, like the diagnosis
         found = run.diagnose(parameters, self.measures, trace)
         try:
             result: dict[str, Any] = self.record.write_result(run.recipe, parameters, self.measures, trace)

@@ -34,6 +34,7 @@ from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
 from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
+from quorate.runs.validation import refuse_study
 from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
 Tables = Mapping[str, Mapping[str, Any]]
 _HARDWARE = ("simulator", "processes")  # the tables with devices and threads
+_WITH_STUDIES = ("simulator", "processes", "federation")  # the engines that carry out a [study]
 
 
 @track_imports()
@@ -90,6 +92,10 @@ def begin(
     fitting = workloads.of(recipe, size).engine(recipe, asked)
     chosen = engines.of(fitting) if isinstance(engine, str) or fitting != asked else engine
     check_options(device, threads)
+    if chosen.name not in _WITH_STUDIES:
+        refuse_study(recipe, f"on the engine `{chosen.name}`")
+    elif chosen.name == "processes" and engines.launched() is not None:
+        refuse_study(recipe, "under torchrun")
     if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
         device = device or "cpu"
     recipe, hardware = chosen.configure(recipe, device, threads, log)

@@ -19,6 +19,8 @@ Files:
     rounds.jsonl: the clients of each round of a federation; see `quorate.federated.round_log`.
     clients.json: each client's measures at the end of a federation; see `quorate.federated.comparison`.
     coefficients.csv: the terms of a regression, with estimate, standard error, 95 % interval and p-value.
+    folds/: the parameters of the models that [study] has trained without a fold or a site; see
+        `quorate.runs.validation.fold_files`.
     privacy.jsonl: what clients have spent of their privacy; see `quorate.privacy.differential.ledger`.
     commitments.jsonl: the server's commitment to each round; see `quorate.proofs.commitments.CommittedRound`.
     said.jsonl: the clients' own records of their replies; see `quorate.proofs.commitments.AcceptedReply`.

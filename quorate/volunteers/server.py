@@ -30,6 +30,7 @@ from quorate.runs.federation.operators import Ports
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import require_harmless
 from quorate.runs.recorder import Progress
+from quorate.runs.validation import refuse_study
 from quorate.tasks.readers import recorded_files
 from quorate.volunteers import https_server, shared_files
 from quorate.volunteers.address import JoinAddress, code_of
@@ -74,6 +75,7 @@ def serve(
         QuorateError: see `quorate.runs.federation.server.serve`.
     """
     require_federated(recipe)
+    refuse_study(recipe, "with volunteers")
     folder = where / run_folder.IDENTITY
     new = not folder.exists()
     if new and (where / "run.json").exists():

@@ -37,6 +37,10 @@ def build_statistics(
     from quorate.federated.held_out import build_held_out_statistics  # imports SciPy, which takes time
 
     found += build_held_out_statistics(schema, training.layout.numel)
+    if study.folds or study.leave_one_site_out:
+        from quorate.federated.fold_evaluation import build_fold_statistics
+
+        found += build_fold_statistics(training, schema, study, size)
     if study.describe:
         from quorate.statistics import cohort
 

@@ -101,7 +101,7 @@ def build_site(
 
     def select(data: Data, positions: Tensor) -> Records:
         if known is None:
-            return _read_targets(data, positions, schema)
+            return read_targets(data, positions, schema)
         records = known.train if data is task.train else known.test
         if len(records) != len(data):
             raise RunError(
@@ -112,11 +112,11 @@ def build_site(
 
     def predict(parameters: Floats, rows: Records) -> Floats:
         own = personal(torch.from_numpy(np.array(parameters)).to(training.initial()))
-        return _compute_outputs(training, own, data, torch.from_numpy(rows.position))
+        return compute_outputs(training, own, data, torch.from_numpy(rows.position))
 
     def predict_alone(rows: Records) -> Floats:
         assert alone is not None
-        return _compute_outputs(training, alone, data, torch.from_numpy(rows.position))
+        return compute_outputs(training, alone, data, torch.from_numpy(rows.position))
 
     counts = (0, 0) if known is None else _count_left_out(training, known, client, shard)
     train, test = select(task.train, trained_on.sort().values), select(data, positions)
@@ -133,7 +133,7 @@ def _find_part(training: Training, client: int, shard: Tensor) -> int:
     return next((part for part, each in enumerate(shards) if each is shard), client % len(shards))
 
 
-def _read_targets(data: Data, positions: Tensor, schema: Schema) -> Records:
+def read_targets(data: Data, positions: Tensor, schema: Schema) -> Records:
     """Return records without predictors; labels that are no class, such as ignored ones, are left out."""
     target = data.y[positions].reshape(-1).double().numpy() if len(positions) else np.empty(0)
     count, rows = len(target), positions.numpy()
@@ -142,10 +142,10 @@ def _read_targets(data: Data, positions: Tensor, schema: Schema) -> Records:
     return records.select(np.isin(target, np.arange(classes)) if classes else np.isfinite(target))
 
 
-def _compute_outputs(training: Training, parameters: Tensor, data: Data, positions: Tensor) -> Floats:
+def compute_outputs(training: Training, parameters: Tensor, data: Data, positions: Tensor) -> Floats:
     """Return the model's outputs (n, ...) for some samples."""
     if not len(positions):
-        return _compute_outputs(training, parameters, training.task.train, torch.arange(1))[:0]
+        return compute_outputs(training, parameters, training.task.train, torch.arange(1))[:0]
     parts = positions.split(min(_READ, training.evaluation_batch))
     batches = ((x, y.cpu()) for part in parts for x, y in data.take_for_evaluation(part))
     training.gradient.adopt(parameters)

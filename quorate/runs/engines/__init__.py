@@ -19,6 +19,7 @@ from quorate.runs.loss_notes import describe_loss
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
 from quorate.training.prepared import PreparedTask
 
@@ -144,7 +145,7 @@ class Engine:
         check_parameters(recipe, training)
         for note in (*training.task.notes, *kind.expected(recipe, training), *describe_loss(recipe, training)):
             log(note)
-        for note in describe_selection(recipe, training):
+        for note in (*describe_selection(recipe, training), *check_study(recipe, training)):
             log(note)
         recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)
         recipe, decisions = kind.settled(recipe, size, training, simulated=self.simulated)

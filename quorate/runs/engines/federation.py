@@ -15,6 +15,7 @@ from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
+from quorate.runs.validation import check_study, has_study
 from quorate.tasks.data import readable
 
 
@@ -47,6 +48,8 @@ class Federation(Engine):
             workloads.of(recipe, size).require_possible(recipe, training)
             for note in training.task.notes:
                 log(note)
+        if has_study(recipe):
+            check_study(recipe, recipe.training(size, data))
         self.warn_of_memory(recipe, size, training, log)
         recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
         findings.log(log)

@@ -14,6 +14,7 @@ from quorate.core.prng import Rand
 from quorate.engines.grpc.relay.members import Ranks
 from quorate.network.identity.client_registry import Registry
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.validation import refuse_study
 from quorate.tasks import Data, Task
 from quorate.training.training import Training
 
@@ -24,6 +25,7 @@ def ranks_of(recipe: Recipe) -> Ranks:
     Raises:
         RunError: if a federation can't run the recipe.
     """
+    refuse_study(recipe, "in a federation whose program has no rounds")
     plan, name = recipe.plan(recipe.workers), recipe.tables["program"]["name"]
     servers = recipe.workers - plan.trainers
     refused = {

@@ -33,7 +33,6 @@ from quorate.federated.statistics.stored_answers import ANSWERS
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder, workloads
-from quorate.runs.early_stopping import require_client_measure
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_of,
@@ -52,6 +51,7 @@ from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.federation.study import conduct_study, has_study, record_study
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
@@ -59,6 +59,7 @@ from quorate.runs.open_run import OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.runs.self_check import AT_CLIENTS, Findings
+from quorate.runs.validation import check_study, trains_folds
 
 Companion = Callable[[FederationServer], AbstractAsyncContextManager[object]]
 
@@ -228,6 +229,8 @@ async def run_server(
     kind = workloads.of(recipe, recipe.workers)
     for line in (*kind.expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
         log(line)
+    for line in check_study(recipe, training, has_all_rows=False):
+        log(line)
     if audited:
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
@@ -291,6 +294,15 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
             f"`{where}` holds a run of another recipe; it differs in {', '.join(differ)}",
             "name another folder with --out, or resume with the recipe.toml in the folder",
         )
+
+
+async def _train_folds(run: OpenRun, server: FederationServer, names: Mapping[int, str]) -> None:
+    """Carry out the further trainings of [study] that have not ended."""
+    from quorate.runs.validation.federation import FederatedFolds
+
+    folds = FederatedFolds(run.recipe, run.where, names)
+    for fold in folds.list_untrained():
+        await server.run(partial(folds.train, run=run, fold=fold, saves_rounds=True))
 
 
 async def _serve(
@@ -365,6 +377,9 @@ async def _serve(
                     parameters = rounds.unpack(await server.run(rounds.program), identity)
                     rounds.end(parameters)
                     traffic = trace.summary()
+                    names = {number: each.name for number, each in enumerate(identity.registry.clients)}
+                    if trains_folds(recipe):  # before open requests are dropped: a fold may have been interrupted
+                        await _train_folds(run, server, names)
                     server.end_training()
                     if recipe.compares_clients:
                         run.log(COMPARING)
@@ -373,7 +388,6 @@ async def _serve(
                         )
                         store.discard_replies()
                     if has_study(recipe, clients, is_simulated=False):
-                        names = {number: each.name for number, each in enumerate(identity.registry.clients)}
                         study = await server.run(
                             lambda node: conduct_study(node, recipe, clients, parameters, where, names)
                         )

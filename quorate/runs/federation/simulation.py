@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 from collections.abc import Mapping
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -17,15 +19,18 @@ from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import Client
 from quorate.federated.comparison import COMPARING, FOLDER, Comparison
+from quorate.federated.local import Train
 from quorate.runs import run_folder
 from quorate.runs.federation.personal_models import keep
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.federation.study import has_study, is_evaluated, record_study, simulate_study
 from quorate.runs.open_run import OpenRun
 from quorate.runs.privacy_ledger import with_simulated_noise
 from quorate.runs.proofs.round_archive import client_log_writer
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.runs.validation import trains_folds
 from quorate.training.training import Training
 
 
@@ -62,6 +67,8 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         parameters = rounds.unpack(simulator.run(rounds.program))
         rounds.end(parameters)
         keep(where, rounds.records.record.steps, clients, parameters, simulator.memory)
+        if trains_folds(recipe):
+            _train_folds(run, clients, train)
         if recipe.compares_clients:
             run.log(COMPARING)
             rounds.compare(comparison.run(parameters, simulator.memory, where))
@@ -72,6 +79,16 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         result = rounds.records.result(trace.summary())
     shutil.rmtree(where / FOLDER, ignore_errors=True)
     return result
+
+
+def _train_folds(run: OpenRun, clients: Client, train: Train) -> None:
+    """Carry out the further trainings of [study] that have not ended, each on a clock of its own."""
+    from quorate.runs.validation.federation import FederatedFolds
+
+    folds = FederatedFolds(run.recipe, run.where, name_local_sites(run.recipe, clients.training.task))
+    for fold in folds.list_untrained():
+        simulator = simulator_of(run.recipe, replace(clients), train=train)  # the copy has new keys
+        simulator.run(partial(folds.train, run=run, fold=fold, saves_rounds=False))
 
 
 def exchange_of(recipe: Recipe, size: int, training: Training) -> Exchange:

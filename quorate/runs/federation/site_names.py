@@ -15,12 +15,18 @@ def name_local_sites(recipe: Recipe, task: Task) -> dict[int, str]:
     records, keys = task.records, task.train.key
     if records is None or keys is None or task.train.absent or recipe.tables["partition"]["name"] != "natural":
         return {}
-    names = dict(records.owner_names)
-    if not recipe.tables["task"].get("owner"):
-        names = dict(zip(names, shorten_paths(list(names.values())), strict=True))
+    names = name_owners(recipe, task)
     shards = recipe.partition(task.train, recipe.workers, recipe.rand.fold("partition"))
     owners = [keys[shard].unique().tolist() for shard in shards]
     return {site: names[own[0]] for site, own in enumerate(owners) if len(own) == 1 and own[0] in names}
+
+
+def name_owners(recipe: Recipe, task: Task) -> dict[int, str]:
+    """Return a short name for each owner of a table by its key; {} for other tasks."""
+    names = {} if task.records is None else dict(task.records.owner_names)
+    if recipe.tables["task"].get("owner"):
+        return names
+    return dict(zip(names, shorten_paths(list(names.values())), strict=True))
 
 
 def shorten_paths(paths: Sequence[str]) -> list[str]:

@@ -21,6 +21,7 @@ from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.validation import trains_folds
 from quorate.statistics import Procedure
 from quorate.statistics.results import Study, read_study, write_study
 
@@ -43,7 +44,7 @@ def is_evaluated(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
 
 def has_study(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
     """Return whether `conduct_study` has anything to do."""
-    return is_evaluated(recipe, clients, is_simulated) or _is_described(recipe, clients)
+    return is_evaluated(recipe, clients, is_simulated) or _is_described(recipe, clients) or trains_folds(recipe)
 
 
 def _is_described(recipe: Recipe, clients: Client) -> bool:
@@ -61,6 +62,7 @@ async def conduct_study(
         names: The names of the sites by their numbers.
     """
     from quorate.federated.held_out import compare_with_own_models, evaluate_model
+    from quorate.runs.validation.federation import FederatedFolds
     from quorate.statistics import cohort
 
     schema, notes, found = clients.schema, list[str](), dict[str, Any]()
@@ -86,21 +88,26 @@ async def conduct_study(
     if _is_described(recipe, clients):
         description = await attempt("the cohort's description", cohort.describe(schema, recipe.study, clients.size))
         found |= {} if description is None else description._asdict()
+    folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part
+    of_folds = [await attempt("the validation", each) for each in folds.list_evaluations(schema, parameters)]
     if is_evaluated(recipe, clients, isinstance(server, FederationSimulator)):
         validation = await attempt("the evaluation", evaluate_model(schema, parameters))
+        if validation is not None and validation.pooled.rows == 0:  # no site has test rows
+            validation = None
         if validation is not None and recipe.comparison.local_only:
             gains = compare_with_own_models(schema, parameters, validation)
             validation = await attempt("the comparison with the sites' own models", gains) or validation
         if validation is not None:
             warnings = (*validation.warnings, *[_COMMON_ROWS] * _shares_test_rows(clients))
             found["validations"] = (validation.model_copy(update={"warnings": warnings}),)
+    found["validations"] = (*found.get("validations", ()), *(each for each in of_folds if each is not None))
     return Study(
         sites={site: names.get(site, f"client {site}") for site in rounds.sites},
         target=schema.target.name,
         event=None if schema.event is None else schema.target.categories[schema.event],
         time=None if schema.time is None else schema.time.name,
         units=recipe.study.units,
-        notes=(*rounds.notes, *notes),
+        notes=(*rounds.notes, *folds.notes, *notes),
         **found,
     )
 
@@ -145,7 +152,7 @@ def describe_study(where: Path, facts: Mapping[str, Any]) -> list[str]:
         from quorate.statistics.evaluation.text import describe
 
         lines += [line for validation in study.validations for line in describe(validation, study.sites)]
-    return [*lines, *facts["evaluation"]["notes"]]
+    return [*lines, *facts.get("evaluation", {}).get("notes", ())]
 
 
 def record_study(where: Path, study: Study) -> None:
@@ -159,7 +166,7 @@ def record_study(where: Path, study: Study) -> None:
         notes: which clients are left out, and why results are missing.
     """
     summary: dict[str, Any] = {"rows": None, "events": None, "measures": {}, "verdicts": {}, "notes": list(study.notes)}
-    for validation in study.validations:
+    for validation in (each for each in study.validations if each.design == "held_out"):
         summary |= validation.pooled.model_dump(mode="json", include={"rows", "events", "measures"})
         summary["verdicts"] = {study.sites[site]: each.verdict for site, each in validation.gains.items()}
     if study.validations or study.cohort is not None:

@@ -52,6 +52,7 @@ from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe, load
 from quorate.runs.trackers import VARIABLE
 from quorate.runs.trackers.selection import use_trackers
+from quorate.runs.validation import refuse_study
 from quorate.training.training import Training
 
 ENGINE = "flower"
@@ -116,6 +117,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
         QuorateError: if the recipe, the data or the configuration has an error.
     """
     require_federated(recipe)
+    refuse_study(recipe, "on Flower")
     torch.set_num_threads(1)
     data, number, count = _data(node), node.get("partition-id"), node.get("num-partitions")
     for name, value, least in (("partition-id", number, 0), ("num-partitions", 1 if count is None else count, 1)):
@@ -175,6 +177,7 @@ def serve(
             and the run can be resumed.
     """
     require_federated(recipe)
+    refuse_study(recipe, "on Flower")
     if not trains_model(recipe.program.keywords):
         name = recipe.tables["program"]["name"]
         raise RunError(f"`{name}` does not run on Flower", "quorate federation serve RECIPE")

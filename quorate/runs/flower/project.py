@@ -14,6 +14,7 @@ from quorate.core.extras import NAME, find_source
 from quorate.core.files import write_atomically
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.validation import refuse_study
 
 APP = "federation_app"
 _MODULE = '''"""The recipe beside this file, as Flower's apps."""
@@ -44,6 +45,7 @@ def write_app(where: Path, recipe: Recipe, out: Path) -> None:
         RunError: if the recipe is not federated, or names files that are not below its folder, or `where` is not empty.
     """
     require_federated(recipe)
+    refuse_study(recipe, "on Flower")
     if where.exists() and (not where.is_dir() or any(where.iterdir())):
         raise RunError(f"`{where}` is not empty", "name another folder")
     own = sorted(set(_own_files(recipe.tables)))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cached_property, partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
@@ -692,3 +693,5 @@ def check(recipe: Recipe) -> None:
         recipe.availability(0, Rand(recipe.seed)).next_change(0.0)
     if not plan.collective:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
+    if recipe.study != StudySettings():
+        import_module("quorate.runs.validation.checks").check_settings(recipe)  # which imports this module

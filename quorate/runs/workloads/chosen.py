@@ -40,7 +40,8 @@ class Chosen(Replicated):
         return ""
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
-        return [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
+        ways = [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
+        return ways + super().outcome(where, facts)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         return super().forecast(*_equivalent(recipe, size, training))

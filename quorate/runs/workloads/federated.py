@@ -15,10 +15,10 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import typed
 from quorate.core.torchrun import under_torchrun
 from quorate.federated.client import client_of
-from quorate.runs.early_stopping import require_client_measure
 from quorate.runs.federation import description, live_table
 from quorate.runs.federation.encryption_library import identify_library, require_library
 from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
+from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe

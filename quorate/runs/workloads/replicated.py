@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -35,6 +36,14 @@ class Replicated(Workload):
         from quorate.runs.short_simulations import ShortSimulations
 
         ShortSimulations(recipe, size, training, trains=True).run(1)
+
+    def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
+        """Return the measures of the validations that [study] has asked for."""
+        if not (where / "study.json").exists():
+            return []
+        from quorate.runs.federation.study import describe_study
+
+        return describe_study(where, facts)
 
     def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         from quorate.runs.resizing import resize_replicated

@@ -79,6 +79,7 @@ def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -
         RuleBroken: With the rule.
     """
     if clients.trains:
+        _require_large_folds(clients, number, shard, rules)
         return
     if rules.limits_epsilon:
         raise RuleBroken(f"{rules.epsilon_rule}, and statistics have no noise")
@@ -91,6 +92,20 @@ def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -
                 " rows for each term: choose fewer `predictors`, or use secure aggregation without `site_effects` and"
                 " `leave_one_site_out`"
             )
+
+
+def _require_large_folds(clients: Client, number: int, shard: Tensor, rules: Rules) -> None:
+    """Refuse a fold of few people: the updates of the trainings with and without it differ by theirs."""
+    if not clients.study.folds or clients.schema is None:
+        return
+    rows = clients.build_site(number, shard, {}).train
+    folds = clients.fold_rows.assigned.numpy()[rows.position]
+    smallest = min((len(np.unique(rows.person[folds == fold])) for fold in np.unique(folds)), default=0)
+    if bound_people(clients, number, shard).count_people(smallest) < rules.min_people:
+        raise RuleBroken(
+            f"`min_people = {rules.min_people}`, and with `folds = {clients.study.folds}` a fold of this site would"
+            f" have fewer {rules.counted}"
+        )
 
 
 class AnsweredQueries:

@@ -103,6 +103,8 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     least = recipe.workers if least is None else least
     if least < rules.min_sites:
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
+    elif key == "quorum" and recipe.study.leave_one_site_out and recipe.workers <= rules.min_sites:
+        yield f"`min_sites = {rules.min_sites}`, and with `leave_one_site_out` a round has {recipe.workers - 1} sites"
     yield from of_study(recipe, rules)
     if (private := privacy_of(recipe.exchange)) is not None and private.protocol is not None:
         yield from of_protocol(private.protocol, recipe.workers, rules)

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.metrics import read_directions
-from quorate.core.settings import EarlyStoppingSettings
+from quorate.core.settings import EarlyStoppingSettings, StudySettings
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.advice.costs import Costs, costs_of_step, require_objective
@@ -143,6 +143,7 @@ def advise(
     recipe.require_training("advice on strategies")
     require_replaceable(recipe)
     require_objective(least, recipe.cluster)
+    recipe = replace(recipe, study=StudySettings())  # only the training of all rows is simulated
     recipe = replace(recipe, early_stopping=EarlyStoppingSettings())  # the goal ends a training, with all its data
     trainings = Trainings(data)
     training = trainings.of(recipe)

@@ -394,3 +394,17 @@ def test_encrypted_rows_leave_only_if_a_rule_allows_it(ward):
     recipe = parse(ward.site.recipe(id).read_text(), "study", ward.place.home)
     protocol = recipe.exchange.privacy.protocol
     assert list(violations.of_protocol(protocol, 3, make_rules(encrypted_rows=True))) == []
+
+
+@pytest.mark.integration
+def test_a_site_trains_without_a_fold_only_if_each_fold_has_enough_people(ward):
+    id = ward.offer("[study]\nfolds = 4")
+    assert "with `folds = 4` a fold of this site would have fewer rows" in ward.decide(id, min_people=41).why
+    assert ward.take_part(id, rounds(1), min_people=41) == []
+    id = ward.offer("[study]\nfolds = 4")
+    ward.take_part(id, [("train", 2, {"fold": 3.0}), ("train", 3, {"fold": 4.0})], min_people=40)
+    assert [each["people"] for each in ward.site.sent()] == [120]
+    assert (
+        "with `leave_one_site_out` a round has 2 sites"
+        in ward.decide(ward.offer("[study]\nleave_one_site_out = true")).why
+    )

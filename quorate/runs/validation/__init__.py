@@ -1,0 +1,57 @@
+"""Cross-validation and leave-one-site-out validation of models that are trained by gradient steps.
+
+After the model of all training rows, a run trains one without each fold, or site, from the same initial parameters.
+Each row is then predicted by the model that has not seen it, and the measures go into `study.json`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from quorate.core.errors import RecipeError
+
+if TYPE_CHECKING:
+    from quorate.runs.recipe.recipe import Recipe
+    from quorate.training.prepared import PreparedTask
+
+
+def is_trained(recipe: Recipe) -> bool:
+    """Return whether a recipe's program takes gradient steps; `regression` carries out its [study] by itself."""
+    return recipe.plan(recipe.workers).trains
+
+
+def trains_folds(recipe: Recipe) -> bool:
+    """Return whether a run has further trainings."""
+    return bool(recipe.study.folds or recipe.study.leave_one_site_out) and is_trained(recipe)
+
+
+def has_study(recipe: Recipe) -> bool:
+    """Return whether [study] asks for something after a training: folds, or the cohort's description."""
+    return trains_folds(recipe) or (bool(recipe.study.describe) and is_trained(recipe))
+
+
+def refuse_study(recipe: Recipe, where: str) -> None:
+    """Refuse a [study] in a kind of run that would not carry it out.
+
+    Args:
+        where: The kind of run, such as "on Flower".
+    """
+    if has_study(recipe):
+        raise RecipeError(
+            f"[study] is not possible {where}",
+            'leave it out; or use --simulate, --workers, or `quorate federation serve` with name = "federated"',
+        )
+
+
+def check_study(recipe: Recipe, training: PreparedTask, *, has_all_rows: bool = True) -> list[str]:
+    """Refuse a [study] that the loaded task does not allow, and return sentences on the trainings that it takes.
+
+    Args:
+        has_all_rows: Whether the task's rows are those of all sites, unlike the rows of a real server.
+    """
+    if not has_study(recipe):
+        return []
+    checks = import_module(f"{__name__}.checks")  # by name, since it imports this module
+    checks.check_data(recipe, training, has_all_rows)
+    return list(checks.describe_trainings(recipe, training))
