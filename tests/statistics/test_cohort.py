@@ -1,12 +1,24 @@
 import numpy as np
 import pytest
 
+from benchmarks.support.simulated_cohorts import (
+    SICK,
+    WARD,
+    build_site,
+    describe_sites,
+    draw_sites,
+    find_determined_counts,
+)
 from quorate.statistics import Disclosure
 from quorate.statistics.cohort_counts import CohortCells, Layout
 from quorate.tasks.records import Schema, Variable
-from tests.statistics.cohorts import build_site, describe_sites, find_cells
 
-SICK, WARD, DOSE = Variable("sick", ("no", "yes")), Variable("ward", tuple("abcd")), Variable("dose", (), 3.0, 7.0)
+DOSE = Variable("dose", (), 3.0, 7.0)
+
+
+def find_cells(cohort, variable, kind, category=""):
+    (row,) = [each for each in cohort.rows if (each.variable, each.kind, each.category) == (variable, kind, category)]
+    return row.cells
 
 
 def alternate(rows):
@@ -45,55 +57,6 @@ def test_the_table_equals_pandas_on_the_pooled_rows(min_cell):
             assert (cell.count, cell.share) == (chosen.sum(), pytest.approx(chosen.mean()))
     assert [each.count for each in find_cells(cohort, "rows", "rows")] == [len(each) for each in parts]
     assert [each.count for each in find_cells(cohort, "left out: not selected", "rows")] == [21, None, None, 0, 7, 14]
-
-
-def find_determined_counts(cohort, sites):
-    """Return the small counts that linear programs over the published cells determine, and how many were tried."""
-    from scipy.optimize import linprog
-
-    truth = np.zeros((len(sites), 2, 5))
-    for each in sites:
-        for rows in (each.train, each.test):
-            np.add.at(
-                truth[each.number], (rows.target.astype(int), np.nan_to_num(rows.values[:, 0], nan=4).astype(int)), 1
-            )
-    (site, sick, ward), truth = np.indices(truth.shape).reshape(3, -1), truth.ravel()
-    names = {"no": sick == 0, "yes": sick == 1, None: sick >= 0, **{name: ward == i for i, name in enumerate("abcd")}}
-    known, secret = [np.zeros(len(site)) if cohort.rows[-1].kind == "missing" else ward == 4], []
-    for row in cohort.rows:
-        in_row = ward == 4 if row.kind == "missing" else names[row.category or None]
-        for column, cell in zip(cohort.columns, row.cells, strict=True):
-            chosen = in_row & (names[column.outcome] if column.site is None else site == column.site)
-            is_small = 0 < truth[chosen].sum() < 5
-            if cell.count is None:
-                assert cell.share is None
-                secret += [chosen] * int(is_small)
-            else:
-                assert (cell.count, is_small) == (truth[chosen].sum(), False)
-                known.append(chosen)
-    equations, solutions = np.array(known, dtype=float), [truth]
-
-    def is_determined(chosen):
-        return all(abs(each[chosen].sum() - truth[chosen].sum()) < 0.999 for each in solutions)
-
-    for chosen in secret:
-        for sign in (1.0, -1.0):
-            if is_determined(chosen):
-                solutions.append(linprog(sign * chosen, A_eq=equations, b_eq=equations @ truth, bounds=(0, 1e4)).x)
-    return [truth[each].sum() for each in secret if is_determined(each)], len(secret)
-
-
-def draw_sites(seed):
-    """Return up to five sites, often with few rows, one outcome, or wards that depend on site and outcome."""
-    random, sites = np.random.default_rng(seed), []
-    common = random.dirichlet(np.full(5, 0.6), 2)
-    for number in range(random.integers(1, 6)):
-        rows = random.choice([3, 12, 30, 80, 200], p=[0.05, 0.15, 0.3, 0.3, 0.2])
-        sick = random.random(rows) < random.choice([0, 0.05, 0.5, 0.5, 1])
-        shares = common if seed % 2 else random.dirichlet(np.full(5, 0.4), 2)
-        ward = np.where(sick, *(random.choice([0, 1, 2, 3, np.nan], len(sick), p=each) for each in shares))
-        sites.append(build_site(number, sick, ward))
-    return sites
 
 
 @pytest.mark.integration

@@ -1,25 +1,11 @@
 import numpy as np
 import pytest
 
+from benchmarks.support.simulated_cohorts import TRIAL, draw_rows, estimate
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics.cohort import build_statistics
-from quorate.tasks.records import Schema, Variable
-from tests.statistics.cohorts import build_site, describe_sites
-
-SCHEMA = Schema((Variable("arm", ("a", "b")), Variable("age")), Variable("died", ("no", "yes")), 1, Variable("days"))
-
-
-def draw_rows(rows, seed=0):
-    random = np.random.default_rng(seed)
-    arm = random.integers(0, 2, rows)
-    death, end = random.exponential(20 + 15 * arm), np.minimum(random.exponential(50, rows), 48)
-    return np.minimum(death, end), death <= end, arm
-
-
-def estimate(time, died, arm, **settings):
-    sites = [build_site(n, died[n::3], arm[n::3], arm[n::3] * 0, time=time[n::3]) for n in range(3)]
-    return describe_sites(SCHEMA, sites, **settings).survival
+from quorate.tasks.records import Schema
 
 
 @pytest.mark.integration
@@ -86,13 +72,13 @@ def test_a_group_whose_size_is_withheld_has_no_curve():
 @pytest.mark.parametrize(
     ("schema", "settings", "problem"),
     [
-        (SCHEMA, {"times": (3, 2)}, "ascending"),
-        (SCHEMA, {"times": (-1, 2)}, "ascending"),
-        (SCHEMA, {"times": (1, np.inf)}, "ascending"),
-        (SCHEMA, {"times": (np.nan,)}, "ascending"),
-        (SCHEMA, {"curves_by": "arms"}, "none of the task's predictors"),
-        (SCHEMA, {"curves_by": "age"}, "holds numbers"),
-        (Schema(SCHEMA.predictors, SCHEMA.target, 1), {"curves_by": "arm"}, "need a column of times"),
+        (TRIAL, {"times": (3, 2)}, "ascending"),
+        (TRIAL, {"times": (-1, 2)}, "ascending"),
+        (TRIAL, {"times": (1, np.inf)}, "ascending"),
+        (TRIAL, {"times": (np.nan,)}, "ascending"),
+        (TRIAL, {"curves_by": "arms"}, "none of the task's predictors"),
+        (TRIAL, {"curves_by": "age"}, "holds numbers"),
+        (Schema(TRIAL.predictors, TRIAL.target, 1), {"curves_by": "arm"}, "need a column of times"),
     ],
 )
 def test_settings_that_do_not_fit_are_refused(schema, settings, problem):
