@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
@@ -326,6 +327,21 @@ class StudySettings(_Settings):
     def _require_several_folds(self) -> Self:
         if self.folds == 1:
             raise RecipeError("a cross-validation needs at least 2 folds, and [study] has `folds = 1`", "folds = 5")
+        return self
+
+    @model_validator(mode="after")
+    def _require_valid_grid(self) -> Self:
+        times = self.times
+        if not all(0 <= a < b for a, b in pairwise([*times, float("inf")])) or len(times) > 1000 or times == (0,):
+            raise RecipeError(
+                f"`times` in [study] must be up to 1000 ascending times after 0; got {str(list(times))[:100]}",
+                "times = [30, 90, 180, 365], in the unit of the task's `time`",
+            )
+        if self.describe is False and (times or self.curves_by):
+            raise RecipeError(
+                "`times` and `curves_by` in [study] are for Kaplan-Meier curves, which `describe = false` turns off",
+                "remove them, or `describe`",
+            )
         return self
 
 

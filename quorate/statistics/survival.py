@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -27,8 +26,6 @@ from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.columns import normal
 from quorate.tasks.records import Floats, Integers, Schema
 
-MOST_TIMES = 1000
-"""The largest number of times in `[study] times`."""
 ALL = "all"
 """The label of the curve of all rows."""
 _INTERVALS = 60  # of a grid that is chosen from the data
@@ -86,7 +83,7 @@ def require_valid_curves(schema: Schema, settings: StudySettings) -> None:
     """Refuse settings of curves that don't fit the task.
 
     Raises:
-        RecipeError: If the task has no times until an event, the grid does not ascend, or there is no such group.
+        RecipeError: If the task has no times until an event, or there is no such group.
     """
     times = settings.times
     if (times or settings.curves_by) and not has_curves(schema):
@@ -94,11 +91,6 @@ def require_valid_curves(schema: Schema, settings: StudySettings) -> None:
             f"`{'times' if times else 'curves_by'}` in [study] is for Kaplan-Meier curves, which need a column of times"
             " and a target with two classes",
             'time = "..." and event = "..." in [task]; or remove the setting',
-        )
-    if not all(0 <= a < b for a, b in pairwise([*times, math.inf])) or len(times) > MOST_TIMES or times == (0,):
-        raise RecipeError(
-            f"`times` in [study] must be up to {MOST_TIMES} ascending times after 0; got {str(list(times))[:100]}",
-            "times = [30, 90, 180, 365], in the unit of the task's `time`",
         )
     find_group(schema, settings)
 

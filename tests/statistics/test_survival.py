@@ -76,6 +76,7 @@ def test_a_group_whose_size_is_withheld_has_no_curve():
         (TRIAL, {"times": (-1, 2)}, "ascending"),
         (TRIAL, {"times": (1, np.inf)}, "ascending"),
         (TRIAL, {"times": (np.nan,)}, "ascending"),
+        (TRIAL, {"curves_by": "arm", "describe": False}, "turns off"),
         (TRIAL, {"curves_by": "arms"}, "none of the task's predictors"),
         (TRIAL, {"curves_by": "age"}, "holds numbers"),
         (Schema(TRIAL.predictors, TRIAL.target, 1), {"curves_by": "arm"}, "need a column of times"),
@@ -83,4 +84,4 @@ def test_a_group_whose_size_is_withheld_has_no_curve():
 )
 def test_settings_that_do_not_fit_are_refused(schema, settings, problem):
     with pytest.raises(RecipeError, match=problem):
-        build_statistics(schema, StudySettings.model_construct(**settings), 3)
+        build_statistics(schema, StudySettings(**settings), 3)
