@@ -74,7 +74,7 @@ def describe(schema: Schema, settings: StudySettings, sites: int) -> Procedure[D
         total=bool(np.isfinite(overall.totals[0, 0])),
         events=bool(np.isfinite(overall.totals).all()),
         group_totals=np.ones(1, dtype=bool) if groups is None else np.isfinite(overall.rows[0, groups]),
-        group_events=np.isfinite(overall.totals if groups is None else overall.rows[:, groups]).all(axis=0),
+        group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
     return Description(cohort, (yield from survival.estimate_curves(schema, settings, shown)))
 

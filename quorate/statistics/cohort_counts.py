@@ -50,7 +50,7 @@ class Layout:
     @property
     def size(self) -> int:
         """The number of cells."""
-        return self.parts[-1].stop
+        return int(self.parts[-1].stop)
 
     @property
     def outcomes(self) -> tuple[str, ...]:
@@ -117,7 +117,7 @@ def _build_own_column(layout: Layout, site: Site, min_cell: int) -> _OwnColumn:
         if not is_closed and not 0 < people[layout.parts[index]][0] < least:
             present = ~np.isnan(values[index])
             _, which = np.unique(values[index][present], return_inverse=True)
-            flags[place] = rule.flag_mean(np.bincount(which, weigh_people(records.person[present])))
+            flags[place] = rule.flag_mean(np.bincount(which, weigh_people(records.person[present])).astype(np.float64))
     return _OwnColumn(records, rows, people, hidden, flags, is_closed)
 
 
@@ -176,8 +176,10 @@ class CohortSums:
             for column, chosen in enumerate(each[present] for each in columns):
                 summed["moments"][column, place] = scaled[chosen].sum(), np.square(scaled[chosen]).sum()
                 summed["buckets"][column, place] = np.bincount(bucket[chosen], weights[chosen], _BUCKETS)
-        flags = [np.where(own.hidden, np.nan, own.people > 0), own.mean_flags, [np.nan if own.is_closed else 1.0]]
-        return Contribution(summed, {"flags": np.concatenate(flags)}, records.count_people())
+        flags = np.concatenate([np.where(own.hidden, np.nan, own.people > 0), own.mean_flags])
+        return Contribution(
+            summed, {"flags": np.append(flags, np.nan if own.is_closed else 1.0)}, records.count_people()
+        )
 
 
 @dataclass(frozen=True)
