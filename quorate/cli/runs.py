@@ -213,7 +213,8 @@ def resume(
     if run_folder.is_over(run):
         result = runs.resume(run)  # which sends trackers what they lack
         out_console.print(f"`{run}` is finished already", markup=False)
-        out_console.print(f'`weights = "{run}"` in [task] of another recipe trains its model further', markup=False)
+        if facts.get("workload") != "regression":
+            out_console.print(f'`weights = "{run}"` in [task] of another recipe trains its model further', markup=False)
         print_result(result, facts, as_json, again=True)
         engine.inform(run)
         return

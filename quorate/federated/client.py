@@ -540,7 +540,9 @@ class Client:
                 parameters = trained
                 if self.schema is not None:
                     self.own_models[task.client] = trained
-            (value,) = self.evaluator.values(parameters, [self.evaluator.own(task.client, shard)])
+            value = None  # without a training, measures leave a site as statistics only
+            if self.trains:
+                (value,) = self.evaluator.values(parameters, [self.evaluator.own(task.client, shard)])
         except QuorateError as error:
             return error
         numbers = {"samples": float(len(shard)), "steps": 0.0, "loss": 0.0}

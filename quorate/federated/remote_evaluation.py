@@ -73,6 +73,12 @@ async def compare(
     return summary(found, evaluator.name, evaluator.rises, "its own test data")
 
 
+async def send_model(server: Server, parameters: Tensor, rounds: int, patience: float) -> None:
+    """Give the final parameters (d,) to the clients that are present, for a program that has no comparison."""
+    request = Request(rounds, {"parameters": (parameters,)}, {}, "evaluate")
+    await _collect_metrics(server, request, range(server.size), patience, [], False)
+
+
 def _without_reply(where: Path) -> set[int]:
     """Return the clients that were selected for rounds, but of which no reply was accepted."""
     lines = read_rounds(where)

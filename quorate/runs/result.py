@@ -144,8 +144,9 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     real = f"{result['wall_seconds']:.1f} s of training" if seconds is None else f"{seconds:.1f} s of this machine"
     if speed := facts.get("tokens_per_second"):
         real += f", {speed:,.0f} tokens/s"
+    done = "fitted" if facts.get("workload") == "regression" else "trained"
     lines = [
-        f"{', '.join(measured) or 'trained'} after {result['steps']} {steps} of {facts['workers']} {workers}",
+        f"{', '.join(measured) or done} after {result['steps']} {steps} of {facts['workers']} {workers}",
         f"{result['clock_seconds']:.3f} {clock} seconds, {result['bytes'] / 1e6:.3f} MB sent, {real}",
     ]
     costs, kind = (result.get("costs") or {}).get("worker") or {}, workloads.of_run(facts)

@@ -14,9 +14,12 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
 from quorate.statistics.evaluation.findings import align_with_cohort
+from quorate.statistics.regression.labels import list_names
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Study, write_study
+from quorate.tasks.columns import normal
+from quorate.tasks.records import Schema
 
 if TYPE_CHECKING:
     from quorate.programs.regression import FittedStudy
@@ -46,6 +49,7 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     names = name_local_sites(recipe, run.training.task) if is_local else names
     sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
     regression = summarize_fit(found.fit, sites, recipe.study.min_cell)
+    regression = regression.model_copy(update={"warnings": (*regression.warnings, *_list_unused(recipe, schema))})
     notes = [*found.notes, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
     if is_local:
         notes += describe_random_sites(recipe)
@@ -70,6 +74,14 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     summary = regression.model_dump(mode="json", include=kept) | {"validations": measures}
     run_folder.update(run.where, {"regression": summary})
     return found.parameters
+
+
+def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:
+    """Return a warning if the task has left out predictors that the recipe lists."""
+    used = {normal(each.name) for each in schema.predictors}
+    unused = [name for name in recipe.tables["task"].get("predictors") or () if normal(name) not in used]
+    why = "they have one value in all rows, or not all sites have them with the same kind of values"
+    return [f"These `predictors` have no term, because {why}: {list_names(unused)}."] if unused else []
 
 
 def describe_random_sites(recipe: Recipe) -> list[str]:

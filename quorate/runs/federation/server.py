@@ -28,7 +28,7 @@ from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
 from quorate.federated.audits import require_data
 from quorate.federated.comparison import COMPARING
-from quorate.federated.remote_evaluation import compare
+from quorate.federated.remote_evaluation import compare, send_model
 from quorate.federated.statistics.stored_answers import ANSWERS
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
@@ -381,6 +381,10 @@ async def _serve(
                     if trains_folds(recipe):  # before open requests are dropped: a fold may have been interrupted
                         await _train_folds(run, server, names)
                     server.end_training()
+                    if not clients.trains:
+                        done, seconds = records.record.steps, recipe.comparison.patience
+                        await server.run(lambda node: send_model(node, parameters, done, seconds))
+                        store.discard_replies()
                     if recipe.compares_clients:
                         run.log(COMPARING)
                         rounds.compare(

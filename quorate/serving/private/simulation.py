@@ -212,7 +212,7 @@ def require_test_data(final: Final) -> None:
     if not len(final.task.test):
         raise RunError(
             f"private prediction first checks the model on its test data, and those of `{final.run}` are missing",
-            "--data FOLDER, with the files of the training",
+            "--data FOLDER, with the files of the training; a table needs `test` above 0, or `test_file`",
         )
 
 

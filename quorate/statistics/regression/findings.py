@@ -15,7 +15,6 @@ from quorate.statistics.regression.problem import count_levels
 _ROWS_PER_TERM = 10  # Peduzzi et al., Journal of Clinical Epidemiology 49(12), 1996
 _FEW_GROUPS = 30
 _HIGH_INFLATION = 100.0
-_REMEDY = "Merge categories, leave out a predictor, or set `ridge = 1.0` in [program]."
 
 
 def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: int) -> list[str]:
@@ -59,10 +58,14 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[s
         )
     elif inference.is_infinite.any():
         causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels))[:5])
+        infinite = problem.columns[inference.is_infinite]
+        remedy = "Merge categories, leave out a predictor, or set `ridge = 1.0` in [program]."
+        if all(problem.design.terms[column].predictor < 0 for column in infinite):  # which `ridge` does not shrink
+            remedy = "Without `site_effects`, all rows would count."
         yield (
             "Quasi-complete separation: the likelihood has no maximum at finite coefficients of"
-            f" {labels.list_terms(problem.columns[inference.is_infinite])}, so no estimates of them are given.{causes}"
-            f" The other estimates rest on the remaining rows. {_REMEDY}"
+            f" {labels.list_terms(infinite)}, so no estimates of them are given.{causes}"
+            f" The other estimates rest on the remaining rows. {remedy}"
         )
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate.core.errors import DataError, RecipeError
+from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic
 from quorate.statistics.regression import newton
 from quorate.statistics.regression.design import Design
@@ -152,6 +152,30 @@ def describe_missing(design: Design, moments: Arrays, min_cell: int) -> str:
     return ", ".join(f"`{name}` in {format_count(count, min_cell)}" for name, count in counts)
 
 
+def _require_consistent(holds: bool) -> None:
+    if not holds:
+        raise RunError(
+            "the sites' sums can't be those of any rows: a site has sent wrong numbers",
+            "check that all sites use the same version of quorate, and begin a new run",
+        )
+
+
+def _unpack_products(triangle: Floats, width: int) -> Floats:
+    """Return a matrix of summed products, which must be positive semidefinite apart from rounding errors."""
+    matrix = unpack(triangle, width)
+    _require_consistent(bool(np.isfinite(matrix).all() and (np.diag(matrix) >= 0).all()))
+    norms = np.sqrt(np.diag(matrix)) + 1e-12
+    _require_consistent(np.linalg.eigvalsh(matrix / np.outer(norms, norms))[0] > -1e-8)
+    return matrix
+
+
+def _has_possible_counts(design: Design, products: Floats) -> bool:
+    """Return whether the rows of each factor's levels add up to all rows."""
+    rows = products[0, 0]
+    counts = ([count for count, _ in count_levels(products, each).values()] for each in design.factors)
+    return bool(rows == round(rows)) and all(sum(each) == rows for each in counts)
+
+
 def _read_count(moments: Arrays, name: str) -> int:
     return round(moments["counts"][COUNTS.index(name)])
 
@@ -170,9 +194,10 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
         )
     problems = dict[int, Problem]()
     for model in range(len(models)):
-        products = unpack(moments["products"][model], width)
+        products = _unpack_products(moments["products"][model], width)
+        _require_consistent(_has_possible_counts(design, products))
         if not (obstacle := find_obstacle(design, products)):
-            start = unpack(moments["start"][model], width) if "start" in moments else products
+            start = _unpack_products(moments["start"][model], width) if "start" in moments else products
             problems[model] = pose_problem(design, products, start)
         elif model == 0:
             missing = describe_missing(design, moments, min_cell)

@@ -125,7 +125,10 @@ def describe_predictions(design: Design) -> list[str]:
     """Return notes on what the predictions for new rows mean."""
     time, notes = design.schema.time, list[str]()
     if design.family == "cox":
-        notes.append("predictions are relative hazards: only their ratios within one site have a meaning")
+        notes.append(
+            "predictions are relative hazards, exp(coefficients times values): only their ratios within one site have a"
+            " meaning"
+        )
     elif design.family == "poisson":
         notes.append(f"predictions are expected counts{'' if time is None else f' per unit of `{time.name}`'}")
     if design.settings.site_effects:

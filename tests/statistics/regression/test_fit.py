@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
-from quorate.core.errors import DataError, RecipeError
-from quorate.statistics.regression.fit import build_statistics
+from quorate.core.errors import DataError, RecipeError, RunError
+from quorate.statistics import Answers
+from quorate.statistics.regression.fit import build_statistics, fit_regression
 from quorate.statistics.regression.models import Models
 from tests.statistics.regression.studies import FAMILIES, TRUTH, assert_equal_fits, column, simulate
 
@@ -142,6 +143,15 @@ def test_rows_without_any_fit_are_refused(family, name, value, says):
     setattr(table, name, np.full(400, value))
     with pytest.raises(DataError, match=says):
         table.fit()
+
+
+def test_sums_that_no_rows_can_have_are_refused():
+    table, models = simulate("logistic"), Models()
+    procedure = fit_regression(table.design(), models)
+    found = build_statistics(table.design(), models)[0].compute(table.sites[0], next(procedure).arguments)
+    found.summed["products"][0, 1] = 1e6
+    with pytest.raises(RunError, match="can't be those of any rows"):
+        procedure.send(Answers(found.summed, {0: found.own}))
 
 
 def test_too_many_sums_are_refused():
