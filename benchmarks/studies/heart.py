@@ -130,7 +130,8 @@ def main() -> None:
         predictors = tomllib.loads((folder / "study.toml").read_text())["task"]["predictors"]
 
     def record(row: str, value: float, target: float | None = None) -> None:
-        figure(row, float(f"{value:.3g}"), target, at_least=False, table=f"{len(rows)} patients", row=row)
+        place = {"table": f"{len(rows)} patients", "row": row, "text": f"{value:.3g}"}
+        figure(row, float(f"{value:.3g}"), target, at_least=False, **place)
 
     record("commands after the certificates", commands, 8)
     record("rounds of Newton's method", study.regression.iterations, 10)

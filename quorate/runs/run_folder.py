@@ -51,6 +51,7 @@ from torch import Tensor
 from quorate.core import checkpoint, locks
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import parsed_toml, typed, write_atomically, write_json
+from quorate.core.log import Problem
 from quorate.core.settings import RecordSettings, checked
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
@@ -116,6 +117,7 @@ def create(
         base_model: the pretrained or frozen weights that the run began with; see
             `quorate.tasks.models.identity.BaseIdentity`.
         data_notes: what the data hold, and what was assumed or left out where they were read.
+        data_warnings: those of the notes that are warnings, such as about a predictor that gives the outcome away.
         self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
         skipped: damaged samples that were left out, of "train" and "test": their number, that of all, the first ones.
         tokens_per_second: of texts, that all workers have learnt from, in real time.
@@ -185,9 +187,9 @@ def create(
 def samples_of(training: Any) -> dict[str, Any]:
     """Return the entries of `run.json` on the data: what was left out, and how a resumption notices other ones."""
     digest, notes = training.task.train.digest(), list(getattr(training.task, "notes", ()))
-    return (
-        skipped_of(training) | ({} if digest is None else {SAMPLES: digest}) | ({"data_notes": notes} if notes else {})
-    )
+    texts = {"data_notes": notes, "data_warnings": [each for each in notes if isinstance(each, Problem)]}
+    facts = skipped_of(training) | ({} if digest is None else {SAMPLES: digest})
+    return facts | {key: found for key, found in texts.items() if found}
 
 
 def identify_test_data(training: Any) -> dict[str, str]:

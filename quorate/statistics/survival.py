@@ -242,7 +242,8 @@ def estimate_curves(
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
     if len(drawn) > 1 and (test := compute_log_rank(rows[drawn, :, :-1])) is not None:
         chi_square, degrees, p_value = test
-        notes.append(f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p = {p_value:.2g}.")
+        p = "< 0.001" if p_value < 0.001 else f"= {p_value:.2g}"
+        notes.append(f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p {p}.")
     withheld = (
         "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
         " another or no category, leave them out with `rows` in [task]."

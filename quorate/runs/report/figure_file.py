@@ -58,6 +58,10 @@ def write(folders: Sequence[Path], to: Path, measure: str | None = None, against
     if against not in AXES:
         raise RecipeError(f"`{against}` is no axis", suggestion(against, AXES))
     records = [load(folder) for folder in folders]
+    if all(record.is_regression for record in records):
+        raise RecipeError(
+            "a regression has no learning curve", "save the figures of its report.html with `Save as SVG`"
+        )
     known = list(dict.fromkeys(key for record in records for point in record.metrics for key in point))
     measure = measure or ("accuracy" if "accuracy" in known else "test_loss")
     if measure not in known:

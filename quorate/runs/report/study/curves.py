@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from collections import Counter
 from collections.abc import Sequence
 
 from quorate.runs.report.figures import COLOURS
@@ -59,7 +60,7 @@ def draw_calibration(performance: Performance, design: str, is_probability: bool
 
 def draw_survival(study: Study) -> list[Drawing]:
     """Draw the Kaplan-Meier curves with their numbers at risk, a few in each figure."""
-    curves = [each for each in study.survival if each.times]
+    curves = _choose_curves(study)
     groups = [curves[i : i + _CURVES] for i in range(0, len(curves), _CURVES)]
     time = study.time or "Time"
     time += f" ({study.units[time]})" if time in study.units else ""
@@ -71,7 +72,7 @@ def draw_survival(study: Study) -> list[Drawing]:
 
 def build_survival_tables(study: Study) -> list[Table]:
     """Return the estimates at the times at which the figures show the numbers at risk."""
-    curves = [each for each in study.survival if each.times]
+    curves = _choose_curves(study)
     if not curves:
         return []
     times = {time: text for time, text in _choose_times(curves).ticks.items() if time > 0}
@@ -81,27 +82,37 @@ def build_survival_tables(study: Study) -> list[Table]:
         cells = [format_estimate(found[time], format_percent) if time in found else (WITHHELD, "") for time in times]
         rows.append(Row((curve.label, ""), cells))
     heads = [(text, "") for text in times.values()]
-    return Table("Share without the event (95% CI), by time", study.time or "Time", heads, rows).split(4)
+    return Table("Share without the event (95% CI), by time", study.time or "Time", heads, rows).split(5)
 
 
 def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
     """Return the footnotes of the curves."""
     is_marked = any(label.text == WITHHELD for each in drawings for label in each.labels)
     notes = [f"{WITHHELD} Withheld to protect people, or beyond the end of the curve."] * is_marked
-    return notes + group_notes([(each.label, each.note) for each in study.survival])
+    if study.survival and study.survival[0].times and study.survival[0] not in _choose_curves(study):
+        notes.append("The curve of all rows is in `survival.csv`.")
+    notes += [each.note for each in study.survival[:1] if each.note]
+    return notes + group_notes([(each.label, each.note) for each in study.survival[1:]])
+
+
+def _choose_curves(study: Study) -> list[SurvivalCurve]:
+    """Return the curves to draw. Beside several groups, that of all rows has too few steps to be compared."""
+    groups = [each for each in study.survival[1:] if each.times]
+    return groups if len(groups) > 1 else [each for each in study.survival if each.times]
 
 
 def _choose_times(curves: Sequence[SurvivalCurve]) -> Axis:
-    """Return an axis whose ticks are times of the grid, far enough apart for the numbers at risk."""
+    """Return an axis whose ticks are times with many known numbers at risk, and far enough apart for these."""
     grid = sorted({time for curve in curves for time in curve.times})
     low = min(grid[0], 0.0)
     high = grid[-1] if grid[-1] > low else low + 1
-    common = [time for time in grid if all(time in curve.times for curve in curves)]
+    pairs = (pair for curve in curves for pair in zip(curve.times, curve.at_risk, strict=False))
+    known, round_times = Counter(time for time, count in pairs if count is not None), build_linear_axis(grid).ticks
     chosen = grid[:1]
-    for time in common if len(common) > 3 else grid:
-        if time - chosen[-1] >= (high - low) / _TIMES * (1 - 1e-9):
+    for time in sorted(grid, key=lambda time: (-known[time], time not in round_times)):
+        if all(abs(time - other) >= (high - low) / _TIMES * (1 - 1e-9) for other in chosen):
             chosen.append(time)
-    return Axis(low, high, {time: f"{time:,.6g}" for time in chosen})
+    return Axis(low, high, {time: f"{time:,.6g}" for time in sorted(chosen)})
 
 
 def _draw_curves(curves: Sequence[SurvivalCurve], axis: Axis, time: str, title: str) -> Drawing:

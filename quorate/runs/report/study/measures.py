@@ -60,6 +60,8 @@ MEASURES = {
     "accuracy": Measure("accuracy", "Rows whose class is predicted correctly", "share"),
 }  # fmt: skip
 """In the order of the tables."""
+MOST_SITES = 100
+"""The largest number of sites that the report lists one by one."""
 _MAIN = ("auc", "concordance", "r2", "accuracy")
 
 DESIGNS = {

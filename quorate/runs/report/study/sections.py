@@ -12,7 +12,7 @@ from quorate.core.errors import DataError
 from quorate.runs.report.markup import NOTEBOOK, macros, render
 from quorate.runs.report.run_record import RunRecord
 from quorate.runs.report.study import coefficients, cohort, curves, summary, validation
-from quorate.runs.report.study.measures import sort_validations
+from quorate.runs.report.study.measures import MOST_SITES, sort_validations
 from quorate.runs.report.table import Cell
 from quorate.statistics.results import FILE, Regression, Study, read_study
 
@@ -52,7 +52,7 @@ def render_sections(record: RunRecord) -> StudySections | None:
         return None
     validations, survival = sort_validations(study), curves.draw_survival(study)
     values: dict[str, Any] = {
-        "warnings": summary.list_warnings(study),
+        "warnings": summary.list_warnings(study, record.facts.get("data_warnings")),
         "findings": summary.list_findings(study),
         "notes": [summary.as_sentence(each) for each in study.notes],
         "survival": survival,
@@ -61,7 +61,7 @@ def render_sections(record: RunRecord) -> StudySections | None:
         "overview": validation.build_overview(study),
         "thresholds": validation.describe_thresholds(study),
         "validations": [validation.build_section(study, each) for each in validations],
-        "gains": [validation.build_gains(study, each) for each in validations if each.gains],
+        "gains": [validation.build_gains(study, each) for each in validations if 0 < len(each.gains) <= MOST_SITES],
         "methods": summary.describe_methods(study, record),
     }
     if study.cohort is not None:

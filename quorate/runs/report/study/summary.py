@@ -9,6 +9,7 @@ from collections import Counter
 from quorate.runs.report.run_record import RunRecord
 from quorate.runs.report.study.cohort import count_rows
 from quorate.runs.report.study.measures import (
+    MOST_SITES,
     choose_main_measure,
     find_measure,
     name_design,
@@ -35,9 +36,13 @@ def as_sentence(text: str) -> str:
     return text if text.endswith((".", "?", "!")) else f"{text}."
 
 
-def list_warnings(study: Study) -> list[str]:
-    """Return what a reader must know before using the results."""
-    found = list[str]()
+def list_warnings(study: Study, on_data: object = None) -> list[str]:
+    """Return what a reader must know before using the results.
+
+    Args:
+        on_data: The entry `data_warnings` of `run.json`.
+    """
+    found = list(map(str, on_data)) if isinstance(on_data, list) else []
     if (regression := study.regression) is not None:
         found += regression.warnings
         if not regression.converged and not any("converge" in each for each in found):
@@ -96,9 +101,9 @@ def _describe_gains(validation: Validation) -> str:
 
 def describe_methods(study: Study, record: RunRecord) -> list[str]:
     """Return paragraphs for a paper's section on methods."""
-    names = ", ".join(name for _, name in sorted(study.sites.items()))
+    names = f" ({', '.join(name for _, name in sorted(study.sites.items()))})" * (len(study.sites) <= MOST_SITES)
     text = (
-        f"Data of {count_things(len(study.sites), 'site')} ({names}) were analysed with Quorate"
+        f"Data of {count_things(len(study.sites), 'site')}{names} were analysed with Quorate"
         f" {record.facts.get('quorate', '')}. "
     )
     if record.virtual:

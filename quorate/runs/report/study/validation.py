@@ -11,6 +11,7 @@ from quorate.runs.report.study.drawing import Drawing, build_linear_axis
 from quorate.runs.report.study.forest import Forest, ForestRow, join_interval, list_ends
 from quorate.runs.report.study.measures import (
     DESIGNS,
+    MOST_SITES,
     choose_main_measure,
     find_measure,
     list_measures,
@@ -80,6 +81,9 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
         )
         figures.append((draw_calibration(pooled, title, "brier" in pooled.measures or bool(pooled.roc)), caption))
     named = [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
+    if len(named) > MOST_SITES:
+        notes = [f"The measures of the {len(named):,} sites are in `performance.csv`."]
+        return ValidationSection(title, DESIGNS[validation.design][1], figures, None, [], notes)
     main, forest, tables = choose_main_measure(validation), None, []
     if named and main is not None:
         forest = _build_forest(validation, named, main)

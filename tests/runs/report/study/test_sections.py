@@ -51,6 +51,25 @@ def test_warnings_come_before_results(page):
     assert "the AUC was 0.800 (95% CI 0.760 to 0.840). Among the 3 sites that report it, it ranged from 0.700" in text
 
 
+def test_warnings_on_the_data_are_in_the_summary(tmp_path):
+    text = text_of(report(tmp_path, make_study(), data_warnings=["`id` repeats"]))
+    assert "Read this first id repeats. x separates" in text
+
+
+def test_the_coarse_curve_of_all_rows_is_not_drawn_beside_those_of_groups(tmp_path):
+    study = make_study()
+    curves = tuple(study.survival[0].model_copy(update={"label": label}) for label in ("everybody", "arm A", "arm B"))
+    text = text_of(report(tmp_path, study.model_copy(update={"survival": curves})))
+    assert "Number at risk arm A 1,200 900 450 † arm B" in text
+    assert "everybody" not in text
+
+
+def test_hundreds_of_sites_are_left_to_the_csv_file(tmp_path):
+    text = text_of(report(tmp_path, make_study(sites=101).model_copy(update={"cohort": None})))
+    assert "The measures of the 101 sites are in performance.csv." in text
+    assert "x site 50" not in text
+
+
 def test_the_cohort_has_means_counts_and_marks_for_withheld_cells(page):
     text = text_of(page)
     assert "All n = 1,200 x: x n = 300 age x mg, mean (SD) 53.5 (9.4) 53.5 (9.4) sex x n (%) x 726 (60.5%) †" in text
