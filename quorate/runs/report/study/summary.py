@@ -93,7 +93,7 @@ def _describe_performance(study: Study, validation: Validation) -> str:
 
 
 def _describe_gains(validation: Validation) -> str:
-    counts = Counter(gain.verdict for gain in validation.gains.values())
+    counts = Counter[str](gain.verdict for gain in validation.gains.values())
     words = {"better": "it was better", "worse": "it was worse", "can't tell": "the data can't tell"}
     parts = [f"{text} at {count_things(counts[verdict], 'site')}" for verdict, text in words.items() if counts[verdict]]
     return f"Is the federated model better than a site's own? {as_sentence('; '.join(parts))}"
