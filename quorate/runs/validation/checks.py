@@ -45,8 +45,9 @@ def check_settings(recipe: Recipe) -> None:
     if (study.times or study.curves_by) and not study.describe:
         raise RecipeError("`times` and `curves_by` in [study] belong to the cohort's description", "describe = true")
     if not has_study(recipe):
-        if study.min_cell != StudySettings().min_cell and not recipe.compares_clients:
-            raise RecipeError("`min_cell` in [study] has no effect, as nothing is evaluated by site", "folds = 5")
+        changed = [key for key in ("min_cell", "units") if getattr(study, key) != getattr(StudySettings(), key)]
+        if changed and not recipe.compares_clients:
+            raise RecipeError(f"`{changed[0]}` in [study] has no effect, as nothing is evaluated by site", "folds = 5")
         return
     if plan.replicated_data or not (plan.federated or plan.workload in _WHOLE_MODELS):
         raise RecipeError(f"[study] is not possible with `{name}`", 'name = "synchronous_sgd" or "federated"')
