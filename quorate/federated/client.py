@@ -611,7 +611,8 @@ class Client:
                 messages, numbers = protect(messages, numbers, request, own)
         except QuorateError as error:
             return error
-        memory = {"algorithm": map_tree(materialized, outcome.memory), "codec": states, **buffers, **kept}
+        memory: dict[str, Tensor | Tree] = {"algorithm": map_tree(materialized, outcome.memory), "codec": states}
+        memory |= buffers | kept
         if named and flatten(memory):
             memory[_FOLD] = {name: torch.tensor(value) for name, value in named.items()}
         return memory, InMemoryReply(client, request.round, messages, numbers | named)

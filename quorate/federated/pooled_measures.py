@@ -187,4 +187,4 @@ def _compute_auc(total: Tensor) -> Tensor:
 def _compute_r2(total: Tensor) -> Tensor:
     errors, rows, squares, above, below = total
     spread = squares - (above - below).square() / rows
-    return 1 - errors / spread if spread > 1e-9 * squares else torch.tensor(math.nan)
+    return torch.where(spread > 1e-9 * squares, 1 - errors / spread, math.nan)

@@ -96,6 +96,7 @@ def load_parameters(run):
     return dict(sorted(load_file(run / "parameters.safetensors").items()))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

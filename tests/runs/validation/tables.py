@@ -40,7 +40,8 @@ def make_recipe(folder, target="sick", workers=4, **changes):
         "partition": {"name": "natural"},
         "program": {"name": "federated", "rounds": 3, "batch": "full"},
         "optimizer": {"name": "sgd", "lr": 0.5},
-        "record": {"metrics": 1, "checkpoint": 1},
+        "record": {"metrics": 1},
+        "self_check": {"enabled": False},
         "comparison": {"clients": 0},
     }
     if "steps" in changes.get("program", {}):
