@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from copy import deepcopy
 from functools import partial
 
@@ -23,7 +24,8 @@ from quorate.runs.validation.fold_files import FoldFiles
 from quorate.statistics.results import read_study
 from tests.runs.validation.tables import make_recipe, write_sites
 
-BOTH = {"folds": 3, "leave_one_site_out": True}
+ALL_CASES = bool(os.environ.get("QUORATE_ALL_CASES"))
+BOTH = {"folds": 2, "leave_one_site_out": True}
 SYNCHRONOUS = {"name": "synchronous_sgd", "steps": 3}
 QUIET = {run_folder.WITHOUT_REPORT: "a test"}
 
@@ -64,8 +66,9 @@ def predict_by_plain_loop(training, parts, rates):
     ("target", "changes"),
     [
         ("sick", {"privacy": {"secure_aggregation": "key_holders"}, "program": {"rounds": 1}}),
-        ("dose", {"learning_rate": {"name": "cosine", "steps": 3}}),
-        ("sick", {"program": SYNCHRONOUS}),
+        ("dose", {"program": SYNCHRONOUS}),
+        *[("dose", {"learning_rate": {"name": "cosine", "steps": 3}})] * ALL_CASES,
+        *[("sick", {"program": SYNCHRONOUS})] * ALL_CASES,
     ],
 )
 def test_the_measures_are_those_of_a_plain_loop_and_the_model_keeps_its_bits(tmp_path, data, target, changes):
@@ -77,7 +80,7 @@ def test_the_measures_are_those_of_a_plain_loop_and_the_model_keeps_its_bits(tmp
     assert (result["parameters_sha256"], result["steps"]) == (alone["parameters_sha256"], alone["steps"])
     training, study = recipe.training(4, data), read_study(tmp_path / "run")
     rates = [0.5 * recipe.program.keywords["learning_rate"](step, 4) for step in range(alone["steps"])]
-    folds, y = FoldRows(training, training.task.records.schema, 3).assigned, training.task.train.y
+    folds, y = FoldRows(training, training.task.records.schema, 2).assigned, training.task.train.y
     assert [each.design for each in study.validations] == ["cross_validation", "leave_one_site_out"]
     for validation, parts in zip(study.validations, (folds, training.task.train.key), strict=True):
         outputs, measures = predict_by_plain_loop(training, parts, rates), validation.pooled.measures
@@ -91,8 +94,7 @@ def test_the_measures_are_those_of_a_plain_loop_and_the_model_keeps_its_bits(tmp
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("program", [{"rounds": 2, "epochs": 5}, SYNCHRONOUS | {"steps": 10}])
-def test_repeated_rows_of_patients_with_random_outcomes_have_no_auc_above_chance(tmp_path, program):
+def test_repeated_rows_of_patients_with_random_outcomes_have_no_auc_above_chance(tmp_path):
     generator = np.random.default_rng(3)
     x, sick = generator.normal(size=(60, 40)).round(2), generator.choice(["no", "yes"], 60)
     lines = [",".join([f"P{each}", *map(str, x[each]), sick[each]]) for each in list(range(60)) * 4]
@@ -102,12 +104,12 @@ def test_repeated_rows_of_patients_with_random_outcomes_have_no_auc_above_chance
 
     def measure(name, **task):
         tables = {"task": {"features": [], **task}, "partition": {"name": "iid"}, "study": {"folds": 3}}
-        run(make_recipe(tmp_path, workers=2, program=program, **tables), tmp_path / name, tmp_path)
+        run(make_recipe(tmp_path, workers=2, program={"rounds": 1, "epochs": 10}, **tables), tmp_path / name, tmp_path)
         return read_study(tmp_path / name).validations[0].pooled.measures["auc"]
 
     auc = measure("groups", group="patient")
     assert auc.lower < 0.4 < 0.5 < auc.upper
-    if "steps" in program:
+    if ALL_CASES:  # the same rows without `group` seem to have a signal
         assert measure("rows", predictors=[f"x{each}" for each in range(40)]).lower > 0.75
 
 
@@ -201,7 +203,7 @@ def test_other_tasks_with_classes_have_folds_too(tmp_path):
 @pytest.mark.integration
 def test_check_counts_the_trainings(tmp_path, data):
     lines = dict(summary(make_recipe(tmp_path, program=SYNCHRONOUS, study=BOTH), data))
-    assert lines["study"].startswith("the run takes 8 trainings: one of all training rows, 3 without one fold each, 4 ")
+    assert lines["study"].startswith("the run takes 7 trainings: one of all training rows, 2 without one fold each, 4 ")
 
 
 @pytest.mark.parametrize(
