@@ -10,7 +10,7 @@ chance to be chosen, and each stratum gets its share up to rounding.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,9 +18,6 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-
-if TYPE_CHECKING:
-    from quorate.tasks.records import Integers
 
 _DECILES = np.linspace(0.1, 0.9, 9)
 
@@ -40,7 +37,12 @@ class Splitter:
     replaces_held_out: bool = False
 
     def choose(
-        self, target: NDArray[Any], person: Integers | None, owner: Integers | None, share: float, name: str
+        self,
+        target: NDArray[Any],
+        person: NDArray[np.int64] | None,
+        owner: NDArray[np.int64] | None,
+        share: float,
+        name: str,
     ) -> NDArray[np.bool_]:
         """Return a mask (n,) of the rows that are held out. Each owner keeps at least one person.
 
@@ -76,7 +78,7 @@ class Splitter:
         return held
 
     def _choose_within(
-        self, target: NDArray[Any], person: Integers | None, share: float, name: str, least: int
+        self, target: NDArray[Any], person: NDArray[np.int64] | None, share: float, name: str, least: int
     ) -> NDArray[np.bool_]:
         """Return the mask (n,) of one owner's held-out rows, which are those of at least `least` people if possible."""
         inverse = None if person is None else np.unique(person, return_inverse=True)[1]
@@ -91,7 +93,7 @@ class Splitter:
             held[order[(np.arange(count) * people + start) // count]] = True
         return held if inverse is None else held[inverse]
 
-    def _find_strata(self, target: NDArray[Any], inverse: Integers | None, people: int) -> NDArray[np.int16]:
+    def _find_strata(self, target: NDArray[Any], inverse: NDArray[np.int64] | None, people: int) -> NDArray[np.int16]:
         """Return the stratum of each person: their rarest class, or the decile of their mean target."""
         if not self.has_classes:
             means = target if inverse is None else np.bincount(inverse, target) / np.bincount(inverse)
