@@ -162,7 +162,7 @@ def _sum_confidences(output: Tensor, y: Tensor) -> Tensor:
 
 
 def _compute_calibration_error(total: Tensor) -> Tensor:
-    confidences, right = total[:-1].view(2, -1)
+    confidences, right = total[:-1].view(2, -1).unbind()
     return (confidences - right).abs().sum() / total[-1]
 
 
@@ -185,6 +185,6 @@ def _compute_auc(total: Tensor) -> Tensor:
 
 
 def _compute_r2(total: Tensor) -> Tensor:
-    errors, rows, squares, above, below = total
+    errors, rows, squares, above, below = total.unbind()
     spread = squares - (above - below).square() / rows
     return torch.where(spread > 1e-9 * squares, 1 - errors / spread, math.nan)
