@@ -189,6 +189,6 @@ def _load_training(recipe: Recipe, data: Path | None, parts: int | None) -> Trai
     """Load the task as a client does: with all of a folder's data, or partitioned by the recipe."""
     if parts is not None:
         return Training(recipe.task(data), recipe.partition, parts, Rand(recipe.seed))
-    training = training_of(recipe, data)
+    training = training_of(recipe.at_one_site(), data)
     training.task.train.require_all()
     return training

@@ -185,7 +185,7 @@ async def run_client(
         recipe = await agreed(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
     if part is None:
-        training, number = training_of(recipe, data), 0
+        training, number = training_of(recipe.at_one_site(), data), 0
         training.task.train.require_all()
     else:
         number, count = part

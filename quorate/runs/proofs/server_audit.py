@@ -277,7 +277,7 @@ def final_parameters(run: Path, recipe: Recipe, facts: Mapping[str, Any], data: 
 
 def _training(recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> Training:
     folder = data or (Path(facts["data"]) if facts["data"] else None)
-    return Training(recipe.task(folder), iid, 1, Rand(recipe.seed))
+    return Training(recipe.at_one_site().task(folder), iid, 1, Rand(recipe.seed))
 
 
 class ServerReplay:

@@ -210,17 +210,20 @@ class Recipe:
         dense: Task = task
         return dense
 
+    def at_one_site(self) -> Recipe:
+        """Return the recipe that loads a table for a site with all of its files: equal ids in them are one person."""
+        if self.tables["task"]["name"] != "table":
+            return self
+        return replace(self, tables={**self.tables, "partition": {"name": "iid"}})
+
     def load_any_task(self, data: Path | None) -> Any:
         """Load the task, of any workload, with the settings of the recipe; its model is not built yet."""
         return self._load(data)
 
     def _load(self, data: Path | None) -> Any:
-        held_out, is_natural = (
-            self.tables["program"].get("held_out", 0.0),
-            self.tables["partition"]["name"] == "natural",
-        )
+        seed, held_out = 0 if self.is_proven else self.seed, self.tables["program"].get("held_out", 0.0)
+        is_natural = self.tables["partition"]["name"] == "natural"
         with ExitStack() as stack:
-            seed = 0 if self.is_proven else self.seed
             stack.enter_context(use_split_options(SplitOptions(seed, held_out, is_natural, self.old_splits)))
             if self.old_reading:
                 from quorate.tasks.readers.old_reading import use_old_reading

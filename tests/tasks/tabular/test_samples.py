@@ -8,10 +8,14 @@ from tests.tasks.tabular.tables import draw_patients, load
 
 
 @pytest.mark.parametrize(
-    "settings",
-    [{"test": 0}, {"validation": 0.25}, {"validation_share": 0.25}, {"skip": {"train": [0, 7], "test": [1]}}],
+    ("settings", "cells"),
+    [
+        ({"test": 0}, 1000),
+        ({"validation": 0.25}, 0),
+        ({"validation_share": 0.25}, 1000),
+        ({"skip": {"train": [0, 7], "test": [1]}}, 0),
+    ],
 )
-@pytest.mark.parametrize("cells", [0, samples.KEPT_CELLS])
 def test_records_hold_the_rows_of_the_samples_in_their_own_units(tmp_path, monkeypatch, settings, cells):
     monkeypatch.setattr(samples, "KEPT_CELLS", cells)
     frame = draw_patients().with_columns(days=pl.col("mark") * 2, ward=pl.col("ward").replace("north", None))

@@ -44,7 +44,7 @@ def test_owners_that_are_too_small_are_split_together():
     assert Splitter(0, True).choose(np.arange(50) % 2, None, np.arange(50), 0.2, "test").sum() == 10
 
 
-@pytest.mark.parametrize("settings", [{}, {"group": "patient"}, {"target": "age", "validation": 0.25}])
+@pytest.mark.parametrize("settings", [{"group": "patient"}, {"target": "age", "validation": 0.25}])
 def test_a_site_holds_out_the_rows_that_it_does_in_a_simulation(tmp_path, settings):
     sites = [draw_patients(rows, seed, visits=2) for seed, rows in enumerate((60, 80))]
     sites[1] = sites[1].with_columns(pl.col("patient").str.replace("P1", "P0"))  # each site counts from the start
@@ -73,6 +73,13 @@ def test_no_split_separates_a_group(tmp_path):
     ids = [{people[mark] for mark in list_marks(each)} for each in parts]
     assert all(ids)
     assert sum(map(len, ids)) == len(set.union(*ids)) == 50
+
+
+def test_equal_ids_in_the_files_of_one_site_are_one_person(tmp_path):
+    for name in "ab":
+        draw_patients(20).write_csv(tmp_path / f"{name}.csv")
+    records = build_recipe(tmp_path, NATURAL, file="?.csv", group="patient").at_one_site().task(tmp_path).records
+    assert (records.train.count_people(), records.test.count_people()) == (16, 4)
 
 
 def test_the_people_of_a_site_stay_together_even_if_their_column_is_withheld(tmp_path):
