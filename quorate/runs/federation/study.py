@@ -15,6 +15,7 @@ from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
 from quorate.federated.client import Client
+from quorate.federated.comparison import sampled
 from quorate.federated.round_log import read_rounds
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.rounds import StatisticsRounds
@@ -30,8 +31,8 @@ T = TypeVar("T")
 MAX_SIMULATED_CLIENTS = 50
 """The largest simulation whose model is evaluated with intervals."""
 _COMMON_ROWS = (
-    "The clients have no test rows of their own, so the common ones are dealt out among them, and figures by site are"
-    " about the common data. With `held_out = 0.2` in [program], they are about each client's data."
+    "There are no figures by client, as the common test data are not like each one's own; with `held_out = 0.2` in"
+    " [program], there are."
 )
 
 
@@ -94,12 +95,17 @@ async def conduct_study(
         validation = await attempt("the evaluation", evaluate_model(schema, parameters))
         if validation is not None and validation.pooled.rows == 0:  # no site has test rows
             validation = None
-        if validation is not None and recipe.comparison.local_only:
+        if validation is not None and _lacks_own_rows(recipe, clients, where):
+            validation = validation.model_copy(update={"by_site": {}, "warnings": (*validation.warnings, _COMMON_ROWS)})
+        elif validation is not None and recipe.comparison.local_only:
             gains = compare_with_own_models(schema, parameters, validation)
             validation = await attempt("the comparison with the sites' own models", gains) or validation
+            sample = sampled(clients.size, recipe.comparison.clients, clients.training.rand)  # others have not trained
+            validation = validation.model_copy(
+                update={"gains": {site: each for site, each in validation.gains.items() if site in sample}}
+            )
         if validation is not None:
-            warnings = (*validation.warnings, *[_COMMON_ROWS] * _shares_test_rows(clients))
-            found["validations"] = (validation.model_copy(update={"warnings": warnings}),)
+            found["validations"] = (validation,)
     found["validations"] = (*found.get("validations", ()), *(each for each in of_folds if each is not None))
     return Study(
         sites={site: names.get(site, f"client {site}") for site in rounds.sites},
@@ -112,12 +118,17 @@ async def conduct_study(
     )
 
 
-def _shares_test_rows(clients: Client) -> bool:
-    """Return whether the server has the clients' data, and finds that some have no test rows of their own."""
-    shards = clients.training.shards
-    if len(shards) < 2:
+def _lacks_own_rows(recipe: Recipe, clients: Client, where: Path) -> bool:
+    """Return whether a partition has given clients different data, but they share the test rows.
+
+    These are dealt out at random, so a verdict on them would favour the federated model.
+    """
+    shards, partition = clients.training.shards, recipe.tables["partition"]["name"]
+    if clients.held_out or partition == "iid" or clients.size == 1:
         return False
-    return any(clients.evaluator.own(client, shard).how in ("labels", "all") for client, shard in enumerate(shards))
+    if len(shards) == 1:  # a real server, whose clients divide one data set if they are processes of this machine
+        return bool(run_folder.read(where).get("here")) and partition != "natural"
+    return any(clients.evaluator.own(client, shard).how != "keys" for client, shard in enumerate(shards))
 
 
 class _IdealSimulator(FederationSimulator):

@@ -64,8 +64,9 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
         sites: The names of the sites by their numbers; None: no line for each site.
     """
     pooled, folds = validation.pooled, f" with {validation.folds} folds" if validation.folds else ""
-    counts = ", ".join([*_count_rows(pooled), f"{len(validation.by_site)} site{'s'[: len(validation.by_site) != 1]}"])
-    lines = [f"{_DESIGNS[validation.design]}{folds} ({counts}), with 95 % intervals:"]
+    count = len(validation.by_site)
+    counts = ", ".join([*_count_rows(pooled), *([f"{count} site{'s' * (count > 1)}"] if count else [])])
+    lines = [f"{_DESIGNS[validation.design]}{folds}{f' ({counts})' if counts else ''}, with 95 % intervals:"]
     at_threshold = [name for name in pooled.measures if name in _AT_THRESHOLD and validation.threshold is not None]
     calibration = [name for name in pooled.measures if name in _CALIBRATION]
     main = [name for name in pooled.measures if name not in (*at_threshold, *calibration)]

@@ -106,3 +106,13 @@ def test_a_simulation_of_many_clients_has_the_comparison_only(tmp_path, monkeypa
     monkeypatch.setattr(study, "MAX_SIMULATED_CLIENTS", 2)
     _, facts = simulate(tmp_path)
     assert ("comparison" in facts, "evaluation" in facts) == (True, False)
+
+
+def test_clients_with_different_data_get_no_verdict_on_common_test_rows(tmp_path):
+    for site in range(3):
+        write_tables(tmp_path / "data", site)
+    recipe = parse(RECIPE.replace('"natural"', '"dirichlet"\nalpha = 5.0'), "recipe", tmp_path)
+    runs.simulate(recipe, 3, tmp_path / "run", tmp_path / "data")
+    (validation,) = read_study(tmp_path / "run").validations
+    assert (validation.pooled.rows, validation.by_site, validation.gains) == (450, {}, {})
+    assert "held_out = 0.2" in validation.warnings[0]
