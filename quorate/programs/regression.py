@@ -112,7 +112,7 @@ async def regression(
     """
     assert training.task.records is not None
     schema, initial = training.task.records.schema, training.initial()
-    settings = {"family": family, "reference": reference, "site_effects": site_effects, "ridge": ridge}
+    settings: dict[str, Any] = {"family": family, "reference": reference, "site_effects": site_effects, "ridge": ridge}
     settings |= {"ties": ties, "max_rounds": max_rounds}
     design, models = plan_regression(schema, settings, study, server.size)
     statistics = build_statistics(training, study, settings, server.size)

@@ -113,8 +113,8 @@ class DeferredRecords(Records):
     def select(self, rows: Integers | NDArray[np.bool_]) -> Records:
         if "values" in vars(self):
             return super().select(rows)
-        others = (each[rows] for each in (self.target, self.time, self.person, self.position))
-        return self.create(partial(_select_values, self, rows), *others)
+        read = partial(_select_values, self, rows)
+        return self.create(read, self.target[rows], self.time[rows], self.person[rows], self.position[rows])
 
 
 def _select_values(records: Records, rows: Integers | NDArray[np.bool_]) -> Floats:

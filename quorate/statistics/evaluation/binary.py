@@ -161,7 +161,7 @@ def _scan(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[His
         )
         newest = Histogram(edges, np.rint(answers.total["bins"][:, : len(edges) + 1]))
         histogram = newest if histogram is None else histogram.merge(newest)
-        step = None if line is None else solve_step(answers.total["derivatives"])
+        step: Floats | None = None if line is None else solve_step(answers.total["derivatives"])
         size = math.inf if step is None or line is None else np.abs(step).max() / max(1, abs(line.slope))
         if size > 0.5 and len(edges):
             line = fit_line(histogram.find_logit_ranges().clip(-MAX_LOGIT, MAX_LOGIT).mean(axis=0), histogram.counts)

@@ -79,7 +79,7 @@ def sum_curve(target: Floats, predicted: Floats, person: Integers, edges: Floats
     bins = find_bins(predicted, edges)
     by_person = np.zeros((int(person.max(initial=-1)) + 1, CURVE_SHAPE[0]))
     by_person[:, 0] = 1
-    for feature, values in enumerate((1.0, target, predicted), 1):
+    for feature, values in enumerate((np.ones(len(target)), target, predicted), 1):
         np.add.at(by_person, (person, 3 * bins + feature), values)
     return by_person.T @ by_person
 

@@ -115,7 +115,7 @@ class Design:
 
     def select_complete(self, records: Records) -> Records:
         """Return the rows without a missing value; Poisson regression also needs an exposure above 0."""
-        usable = ~self.find_missing(records).any(axis=1)
+        usable = np.asarray(~self.find_missing(records).any(axis=1))
         if self.family == "poisson" and self.schema.time is not None:
             usable &= records.time > 0
         return records.select(usable)
@@ -138,7 +138,7 @@ class Design:
             return records.target
         if self.family in ("linear", "poisson") and (numbers := read_numbers(self.schema.target)) is not None:
             return numbers[records.target.astype(np.int64)]
-        return (records.target == self.schema.event).astype(np.float64)
+        return np.asarray(records.target == self.schema.event, dtype=np.float64)
 
     def read_offset(self, records: Records) -> Floats:
         """Return the logarithm (n,) of the exposure in Poisson regression; otherwise zeros."""
@@ -188,7 +188,7 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
     target, time = schema.target, schema.time
     classes = len(target.categories)
     if wanted == "auto" and classes <= 2:
-        wanted = (("linear", "poisson"), ("logistic", "cox"))[classes > 0][time is not None]  # type: ignore[assignment]
+        wanted = (("linear", "poisson"), ("logistic", "cox"))[classes > 0][time is not None]
     if classes > 2 and (wanted not in ("linear", "poisson") or read_numbers(target) is None):
         listed = ", ".join(f"`{each}`" for each in target.categories[:6]) + ", ..." * (classes > 6)
         merge = f"to merge them into two, write values = {{...}} below [columns.{target.name}] in site.toml"

@@ -177,7 +177,7 @@ def _has_possible_counts(design: Design, products: Floats) -> bool:
 
 
 def _read_count(moments: Arrays, name: str) -> int:
-    return round(moments["counts"][COUNTS.index(name)])
+    return round(float(moments["counts"][COUNTS.index(name)]))
 
 
 def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int) -> dict[int, Problem]:

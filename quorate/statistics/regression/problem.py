@@ -56,7 +56,7 @@ class Problem:
     @property
     def rows(self) -> int:
         """The number of rows."""
-        return round(self.products[0, 0])
+        return round(float(self.products[0, 0]))
 
     def expand(self, coefficients: Floats) -> Floats:
         """Return the coefficients (d,) of all terms, with 0 for those that are not estimated."""
