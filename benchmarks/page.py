@@ -64,7 +64,7 @@ TOPICS: Mapping[str, Sequence[str]] = {
         "attending_sites",
         "long_federation",
     ),
-    "Studies of several sites": ("cohort", "heart", "intervals"),
+    "Studies of several sites": ("cohort", "heart", "regressions", "intervals"),
     "Robustness": (
         *("defences", "aggregators", "attacks_on_vectors", "equivocation"),
         *("draco", "draco_same", "draco_table", "blind_vote", "reactive"),
