@@ -84,7 +84,7 @@ def test_missing_and_damaged_pictures_are_counted_in_the_run_and_its_report(tmp_
         "12 images of uint16 are scaled alike, by pixel_range = [0, 65535]; 99 of 8 bits are read from 0 to 255",
     ]
     report = write_report([tmp_path / "run"], tmp_path / "report.html")
-    assert f"<li>{notes[1]}</li>" in report.read_text()
+    assert "<li>left out 7 missing images: <code>0001.png</code>, <code>0013.png</code>" in report.read_text()
 
 
 def test_a_wrong_folder_is_refused_with_the_reason(folder):

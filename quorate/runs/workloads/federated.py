@@ -86,8 +86,11 @@ class Federated(Replicated):
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         from quorate.runs.federation.forecast import ShortFederations
+        from quorate.runs.federation.study import is_evaluated
 
         assert isinstance(training, Training)
+        clients = client_of(recipe.program, training, recipe.attacked(recipe.exchange, size), size)
+        is_evaluated(recipe, clients, is_simulated=True)  # tries the model on one sample, as a run does first
         ShortFederations(recipe, size, training, trains=True).run(1)
 
     def progress(self, recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
