@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Literal
 
@@ -44,6 +45,18 @@ class Coefficient(_Result):
     upper: float | None = None
     p_value: float | None = None
     note: str = ""
+
+    def rescale_for_ratio(self) -> tuple[float, Coefficient]:
+        """Return a step of the predictor, and the coefficient per step.
+
+        The step is 1, unless the ratio per unit would be unreadable, such as 1.000002 or 1e40. It is a power of ten.
+        """
+        size = max(abs(self.estimate or 0.0), self.std_error or 0.0)
+        if self.category or not self.variable or not self.std_error or 1e-4 <= size <= 20:
+            return 1.0, self
+        step = 10.0 ** -math.ceil(math.log10(size))
+        values = {name: getattr(self, name) for name in ("estimate", "std_error", "lower", "upper")}
+        return step, self.model_copy(update={name: each * step for name, each in values.items() if each is not None})
 
 
 class Regression(_Result):
