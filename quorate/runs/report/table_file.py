@@ -27,6 +27,7 @@ _LATEX = {each: f"\\{each}" for each in "&%$#_{}"} | {
 }  # fmt: skip
 _MARKDOWN = {"|": r"\|", "\\": r"\\", "*": r"\*", "_": r"\_", "<": "&lt;", "[": r"\[", "`": r"\`"}
 _FORMULA = re.compile(r"[\t\r\n]|[\s\x00]*+[-=+@\uff0b\uff0d\uff1d\uff20]")  # also in full width, and after blanks
+_NEGATIVE_NUMBER = re.compile(r"-[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")  # which is no formula
 
 
 def require_format(path: Path) -> None:
@@ -51,12 +52,13 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
 
 def as_text(cell: str) -> str:
     """Return a cell for CSV that a spreadsheet does not take for a formula, which can do anything."""
-    return f"'{cell}" if _FORMULA.match(cell) else cell
+    return f"'{cell}" if _FORMULA.match(cell) and not _NEGATIVE_NUMBER.fullmatch(cell) else cell
 
 
 def as_text_column(cells: polars.Series) -> polars.Series:
     """Return `as_text` of each cell of a column."""
-    return cells.str.replace(f"^(?:{_FORMULA.pattern})", "'${0}")
+    is_number = cells.str.contains(f"^{_NEGATIVE_NUMBER.pattern}$").fill_null(False)
+    return cells.zip_with(is_number, cells.str.replace(f"^(?:{_FORMULA.pattern})", "'${0}"))
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:

@@ -2,10 +2,11 @@ from __future__ import annotations
 
 import csv
 
+import polars
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.runs.report.table_file import write
+from quorate.runs.report.table_file import as_text, as_text_column, write
 from quorate.runs.report.target import Target
 from tests.runs.report.runs import write_run
 
@@ -54,3 +55,9 @@ def test_other_formats_are_refused(folders, tmp_path):
 def test_the_name_of_a_run_is_no_formula(name, tmp_path):
     text = write([write_run(tmp_path / name, steps=3)], tmp_path / "results.csv").read_text()
     assert list(csv.reader(text.splitlines()))[1][0] == f"'{name}"
+
+
+def test_a_negative_number_is_no_formula():
+    cells, expected = ["-0.85", "-1e-07", "-1+2", "-1\n=2", "=1"], ["-0.85", "-1e-07", "'-1+2", "'-1\n=2", "'=1"]
+    assert [as_text(each) for each in cells] == expected
+    assert as_text_column(polars.Series([*cells, None])).to_list() == [*expected, None]
