@@ -22,11 +22,13 @@ from quorate.network import background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
+from quorate.runs.report.study.summary import describe_quality
 from quorate.sites.pages import markup
 from quorate.sites.pages.alerts import SOON, expiry, is_recent, just_now, named
 from quorate.sites.pages.followed import Events
 from quorate.sites.pages.server import Page, required
 from quorate.sites.queue.entries import OVER, Entry, Queue
+from quorate.statistics.results import read_study
 
 _ENDED, _EVENTS = 30, 15  # that are shown
 _STILL = 60.0  # seconds without a round that need attention, at least
@@ -133,6 +135,8 @@ class _View:
         elif mean := (compared.get("federated") or {}).get("mean"):
             written = f"{mean:.1%}" if compared["measure"] == "accuracy" else f"{compared['measure']} {mean:.4g}"
             quality = f"{written} on average of the sites' own test data"
+        elif "regression" in facts and (study := read_study(where)) is not None:
+            quality = describe_quality(study)
         return {"quality": quality, "report": (where / "report.html").is_file()}
 
     def _alerts(

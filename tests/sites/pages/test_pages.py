@@ -18,6 +18,7 @@ from quorate.sites.pages import operator_page, site_page
 from quorate.sites.queue.entries import Queue
 from quorate.sites.site.site import Site, Training, now
 from tests.network.conftest import healthy  # noqa: F401
+from tests.runs.report.study.studies import make_study, write_study_run
 
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)> `<b>`" + "W" * 3000
 TAGS = {"script", "img", "b", "style", "iframe"}
@@ -226,3 +227,13 @@ def test_hostile_texts_are_texts_to_a_site(site):
     shown = page.show()
     assert "<script>alert(1)" in read(shown).text
     assert len(shown[1]) < 200_000
+
+
+def test_the_quality_of_a_regression_is_that_of_its_most_demanding_validation(queue, identities):
+    add(queue, "one")
+    queue.update("one", state="finished", ended=now())
+    study = make_study()
+    write_study_run(queue.run("one"), study, regression={}, result={}, recipe_folder=".", data=None)
+    auc = next(each for each in study.validations if each.design == "leave_one_site_out").pooled.measures["auc"]
+    text = read(operator_page.page(queue, ServerIdentity.load(identities)).show()).text
+    assert f"AUC {auc.value:.3f} at sites that were left out of the fit" in text

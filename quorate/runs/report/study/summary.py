@@ -64,6 +64,16 @@ def list_findings(study: Study) -> list[str]:
     return found
 
 
+def describe_quality(study: Study) -> str:
+    """Return the main measure of the most demanding validation, for a table's cell; "" if there is none."""
+    for validation in sort_validations(study):
+        if (name := choose_main_measure(validation)) is not None and name in validation.pooled.measures:
+            measure, setting = find_measure(name), _SETTINGS[validation.design]
+            value = measure.format(validation.pooled.measures[name])[0]
+            return f"{measure.title} {value} {setting[0].lower()}{setting[1:]}"
+    return ""
+
+
 def _describe_fit(regression: Regression) -> str:
     text = f"The regression was fitted to {count_things(regression.rows, 'row')}"
     if regression.events is not None:
