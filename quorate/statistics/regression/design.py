@@ -133,10 +133,10 @@ class Design:
         return matrix
 
     def read_outcome(self, records: Records) -> Floats:
-        """Return the outcome (n,) in its own unit; an event is 1."""
+        """Return the outcome (n,) in its own unit; of two classes, whatever their codes, the event is 1."""
         if not self.schema.target.categories:
             return records.target
-        if self.family in ("linear", "poisson") and (numbers := read_numbers(self.schema.target)) is not None:
+        if self.schema.event is None and (numbers := read_numbers(self.schema.target)) is not None:
             return numbers[records.target.astype(np.int64)]
         return np.asarray(records.target == self.schema.event, dtype=np.float64)
 
@@ -192,7 +192,8 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
     if classes > 2 and (wanted not in ("linear", "poisson") or read_numbers(target) is None):
         listed = ", ".join(f"`{each}`" for each in target.categories[:6]) + ", ..." * (classes > 6)
         merge = f"to merge them into two, write values = {{...}} below [columns.{target.name}] in site.toml"
-        as_numbers = 'family = "linear" or "poisson" in [program] takes them as numbers; '
+        families = '"linear" or "poisson"' if time is None else '"poisson"'
+        as_numbers = f"family = {families} in [program] takes them as numbers; "
         raise RecipeError(
             f"`{target.name}` has {classes} classes ({listed}), but logistic and Cox regression need two",
             as_numbers * (read_numbers(target) is not None) + merge,
@@ -230,6 +231,12 @@ def _find_references(schema: Schema, wanted: Mapping[str, str | int]) -> dict[in
     names = [each.name for each in schema.predictors]
     for name, category in wanted.items():
         index = _find_name(name, names)
+        if index is None and name.casefold() == "site":
+            raise RecipeError(
+                f"`reference` names `{name}`, but the reference of `site_effects` can't be chosen: it is the site that"
+                " was invited first, or the largest one in a simulation",
+                f"leave `{name}` out of `reference`",
+            )
         if index is None:
             raise RecipeError(f"`reference` names `{name}`, which is no predictor", suggestion(name, names))
         categories = schema.predictors[index].categories

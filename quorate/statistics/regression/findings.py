@@ -84,8 +84,8 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
         yield (
-            f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. Values are missing"
-            f" of {missing} rows."
+            f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. Missing values:"
+            f" {missing} rows."
         )
     if design.family == "poisson" and design.schema.time is not None and (zeros := fit.count("zero_times")):
         yield f"`{design.schema.time.name}` is 0 in {format_count(zeros, min_cell)} rows, which are left out."

@@ -202,7 +202,7 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
         elif model == 0:
             missing = describe_missing(design, moments, min_cell)
             raise DataError(
-                f"no regression can be fitted: {obstacle}" + f"; values are missing of {missing} rows" * bool(missing),
+                f"no regression can be fitted: {obstacle}" + f"; missing values: {missing} rows" * bool(missing),
                 "leave out columns with many missing values: predictors = [...] in [task]"
                 if missing
                 else "check `target`, `event` and `rows` in [task]",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from quorate.statistics.regression.design import Design, read_numbers
+from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.findings import collect_warnings, count_events
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.inference import Inference, infer
@@ -49,8 +49,7 @@ def describe_model(design: Design) -> str:
     """Return what is regressed, such as "logistic regression of `sick` = `yes`"."""
     schema, family = design.schema, design.family
     outcome = f"`{schema.target.name}`"
-    has_numbers = family in ("linear", "poisson") and read_numbers(schema.target) is not None
-    if schema.event is not None and not has_numbers:
+    if schema.event is not None:
         outcome += f" = `{schema.target.categories[schema.event]}`"
     if schema.time is None:
         return f"{NAMES[family]} regression of {outcome}"

@@ -27,6 +27,8 @@ def describe(regression: Regression) -> list[str]:
         lines.append(f"  {term.ljust(widths[0])}  {'  '.join(cells)}  {note}".rstrip())
     if len(terms) > MAX_LINES:
         lines.append(f"  and {len(terms) - MAX_LINES} more terms in coefficients.csv")
+    if any(each.lower is not None and each.p_value is None for each in terms):
+        lines.append("  with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals")
     return lines + [f"warning: {each}" for each in regression.warnings]
 
 
@@ -35,15 +37,20 @@ def _format_row(term: Coefficient, is_ratio: bool) -> tuple[str, str, str, str, 
     note = term.note or f"against {term.reference[:_LONGEST_TERM]}" * bool(term.reference)
     if term.estimate is None:
         return name, "-", "-", "-", note
+    step, term = term.rescale_for_ratio() if is_ratio else (1.0, term)
+    if step != 1:
+        note = f"per {step:,g} {'days' if term.note else 'units'}"
     # A ratio per small unit is close to 1, and needs digits that show its interval.
     decimals = min(9, max(2, 1 - math.floor(math.log10(2 * (term.std_error or 1.0)))))
+    precision = abs(term.estimate) / term.std_error if term.std_error else 1.0
+    digits = min(15, 2 + math.ceil(math.log10(max(precision, 100.0))))  # so that the ends of an interval differ
 
     def format_value(value: float) -> str:
         if not is_ratio:
-            return f"{value:.4g}"
+            return f"{value:.{digits}g}"
         if abs(value) > 700:
             return f"exp({value:.3g})"
-        return format(math.exp(value), f".{decimals}f" if -3 < value < 7 else ".2g")
+        return format(math.exp(value), f".{decimals}f" if -2.3 < value < 7 else ".2g")
 
     interval = "-"
     if term.lower is not None and term.upper is not None:

@@ -135,7 +135,7 @@ def test_sums_separate_sites_only_with_site_effects_or_without_a_site():
         ("logistic", "y", 1.0, "all complete rows have the event"),
         ("poisson", "y", -1.0, "`y` has negative values"),
         ("cox", "time", -1.0, "`days` has negative values"),
-        ("cox", "time", np.nan, "no row is complete; values are missing of `days` in 400 rows"),
+        ("cox", "time", np.nan, "no row is complete; missing values: `days` in 400 rows"),
     ],
 )
 def test_rows_without_any_fit_are_refused(family, name, value, says):

@@ -38,15 +38,16 @@ def build_forest(study: Study, regression: Regression) -> Forest:
 def describe_effects(study: Study, regression: Regression) -> str:
     """Return how to read the plot."""
     outcome = f"`{study.target}`" if study.event is None else f"`{study.target}` = `{study.event}`"
+    mean = "mean" if study.event is None else "probability"
     meaning = {
-        "linear": f"A coefficient is the difference in the mean of {outcome}",
+        "linear": f"A coefficient is the difference in the {mean} of {outcome}",
         "logistic": f"An odds ratio is the factor on the odds of {outcome}",
         "poisson": f"A rate ratio is the factor on the {'rate' if study.time else 'expected count'} of {outcome}",
         "cox": f"A hazard ratio is the factor on the hazard of {outcome}",
     }[regression.family]
     return (
-        f"{meaning} for one unit more of a number, or for a category against its reference, with all other predictors"
-        " held equal."
+        f"{meaning} for the stated increase of a number, or for a category against its reference, with all other"
+        " predictors held equal."
     )
 
 
@@ -58,7 +59,7 @@ def list_notes(regression: Regression, forest: Forest) -> list[str]:
     terms = dict[str, list[str]]()
     for each in regression.coefficients:
         if not each.variable and (estimate := _estimate(each, is_ratio=False)) is not None:
-            notes.append(f"Intercept{scale}: {join_interval(format_amount(estimate))}.")
+            notes.append(f"Intercept{scale}: {join_interval(format_amount(estimate, 2 * bool(scale)))}.")
         if each.note not in ("", _PER_DAY):
             terms.setdefault(each.note, []).append(f"`{each.term}`")
     return notes + [f"{_MARK} {', '.join(names)}: {note.rstrip('.')}." for note, names in terms.items()]
@@ -70,6 +71,7 @@ def _has_tests(regression: Regression) -> bool:
 
 
 def _build_row(term: Coefficient, is_ratio: bool, unit: str) -> ForestRow:
+    step, term = term.rescale_for_ratio() if is_ratio else (1.0, term)
     estimate = _estimate(term, is_ratio)
     text = (
         "not estimable" if estimate is None else join_interval((format_ratio if is_ratio else format_amount)(estimate))
@@ -77,12 +79,14 @@ def _build_row(term: Coefficient, is_ratio: bool, unit: str) -> ForestRow:
     cells = (f"{text} {_MARK}" if term.note not in ("", _PER_DAY) else text, format_p(term.p_value))
     if term.category:
         return ForestRow(term.category, cells, estimate, "member")
-    return ForestRow(term.variable, cells, estimate, detail=_PER_DAY if term.note == _PER_DAY else _name_step(unit))
+    return ForestRow(term.variable, cells, estimate, detail=_name_step(step, unit, term.note == _PER_DAY))
 
 
-def _name_step(unit: str) -> str:
+def _name_step(step: float, unit: str, is_date: bool) -> str:
     """Return the difference of a predictor that its coefficient stands for."""
-    return f"per 1 {unit}" if unit else "per unit"
+    if step != 1:
+        return f"per {step:,g} {'days' if is_date else unit or 'units'}"
+    return _PER_DAY if is_date else f"per 1 {unit}" if unit else "per unit"
 
 
 def _estimate(term: Coefficient, is_ratio: bool) -> Estimate | None:

@@ -92,7 +92,7 @@ def test_a_linear_regression_has_coefficients_instead_of_ratios(tmp_path):
 
 
 def test_an_interval_beyond_all_floats_is_cut_with_an_arrow(tmp_path):
-    text = text_of(report(tmp_path, with_terms(term("a", 1e9, 5000.0))))
+    text = text_of(report(tmp_path, with_terms(term("a", 1e9, 5000.0, "b", "c"))))
     assert "to ∞)" in text
     assert "An arrow marks" in text
 
@@ -132,3 +132,8 @@ def test_python_and_notebooks_have_the_study(tmp_path):
     assert "4.00 (2.70 to 5.92)" in run._repr_html_()
     assert "<i>" not in run._repr_html_()
     assert Run(tmp_path).study is None
+
+
+def test_an_unreadable_ratio_is_given_per_power_of_ten(tmp_path):
+    shown = text_of(report(tmp_path, with_terms(term("income", 1.65**1e-5, 1e-6))))
+    assert "income per 100,000 units 1.65 (1.36 to 2.01)" in shown  # 1.65 times exp(-0.196) and exp(0.196)
