@@ -6,6 +6,7 @@ table. Confidence intervals use Greenwood's variance on the scale of log(-log(su
 
 A curve is a function of counts that are not small, and so reveals none. Events are collected until they are enough for
 a step. Censorings are collected in the same way, and a collection is placed at the time of its median row.
+On the default grid, collections end at a few round times if they can, so that all groups have numbers at risk there.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from quorate.tasks.records import Floats, Integers, Schema
 ALL = "all"
 """The label of the curve of all rows."""
 _INTERVALS = 60  # of a grid that is chosen from the data
+_ROUND_TIMES = 8  # at most so many times of that grid are preferred as the ends of collections
 _STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
 _Z = 1.959963984540054
 _CENSORED, _EVENT = 0, 1
@@ -229,14 +231,15 @@ def estimate_curves(
     names = () if group is None else schema.predictors[group].categories
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
-    parts = [_release(rows[index], people[index], rule, not shown.group_events[index]) for index in drawn]
+    is_round = np.zeros(len(grid), dtype=bool) if settings.times else _find_round_times(grid, people, rule)
+    parts = [_release(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn]
     curves = {index: _build_curve(names[index], grid, [part]) for index, part in zip(drawn, parts, strict=True)}
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
     if rest or not parts:
         is_open = not shown.events or not shown.group_events[drawn].all()
         # A person may have rows in several groups.
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
-        parts.append(_release(rows[rest].sum(axis=0), rest_people, rule, is_open))
+        parts.append(_release(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
     notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
@@ -254,11 +257,22 @@ def estimate_curves(
     )
 
 
-def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool) -> _Released:
+def _find_round_times(grid: Floats, people: Floats, rule: CellRule) -> Mask:
+    """Return a few round times (k,) of the default grid that span the follow-up of all people (g, 2, slots)."""
+    followed = np.cumsum(people.sum(axis=(0, 1))[-2::-1])[::-1][:-1:2]  # at the beginning of each interval
+    intervals = int((followed >= rule.min_cell).sum())
+    multiples = np.array(_STEPS) / grid[0]
+    fits = np.isclose(multiples, multiples.round()) & (multiples.round() >= max(intervals / _ROUND_TIMES, 1))
+    stride = round(multiples[fits.argmax()]) if fits.any() else 10
+    return np.asarray(np.arange(1, len(grid) + 1) % stride == 0)
+
+
+def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool, is_round: Mask) -> _Released:
     """Move events and censorings (2, slots) into collections that are not small.
 
     Args:
         is_open: Whether the number of events must stay unknown. The last events and censorings then count as later.
+        is_round: The times (k,) at which collections end if they can.
     """
     is_few = rule.is_small(people[:, -1]) | is_open
     has_untimed, untimed = bool(rows[:, -1].any()), (rows[:, -1] * is_few, people[:, -1] * is_few)
@@ -275,8 +289,11 @@ def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool) -> _Re
         rows[:, -1] += moved.sum(axis=1)
         people[:, -1] += moved_people.sum(axis=1)
     is_end = np.arange(rows.shape[1]) % 2 == 1
-    steps = _find_cuts(people[_EVENT], is_end & is_complete[_EVENT], rule)
-    counted = _find_cuts(people[_CENSORED], steps & is_complete[_CENSORED], rule)
+    preferred = is_end & np.append(np.repeat(is_round, 2), False)
+    steps = counted = _find_cuts(people, preferred & is_complete.all(axis=0), rule)
+    for allowed in (preferred, is_end):
+        steps = _add_cuts(steps, people[_EVENT], allowed & is_complete[_EVENT], rule)
+    counted = _add_cuts(counted, people[_CENSORED], steps & is_complete[_CENSORED], rule)
     released = np.zeros_like(rows)
     for status, cuts in ((_EVENT, steps), (_CENSORED, counted)):
         for block in _split(np.arange(rows.shape[1]), cuts):
@@ -287,13 +304,19 @@ def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool) -> _Re
 
 
 def _find_cuts(people: Floats, allowed: Mask, rule: CellRule) -> Mask:
-    """Return the slots after which a sequence is cut, as early as possible, into pieces that are not small."""
-    cuts, collected, remaining = np.zeros_like(allowed), 0.0, float(people.sum())
-    for slot, count in enumerate(people.tolist()):
-        collected, remaining = collected + count, remaining - count
-        if allowed[slot] and not rule.is_small(collected) and not rule.is_small(remaining):
-            cuts[slot], collected = True, 0.0
+    """Return the slots after which sequences (..., slots) are cut, as early as possible, without a small piece."""
+    below = np.cumsum(np.atleast_2d(people), axis=1).T
+    cuts, start = np.zeros_like(allowed), np.zeros(below.shape[1])
+    for slot in np.flatnonzero(allowed & ~rule.is_small(below[-1] - below).any(axis=1)):
+        if not rule.is_small(below[slot] - start).any():
+            cuts[slot], start = True, below[slot]
     return cuts
+
+
+def _add_cuts(cuts: Mask, people: Floats, allowed: Mask, rule: CellRule) -> Mask:
+    """Return the given cuts of a sequence (slots,), and further ones within its pieces."""
+    pieces = _split(np.arange(len(cuts)), cuts)
+    return cuts | np.concatenate([_find_cuts(people[each], allowed[each], rule) for each in pieces])
 
 
 def _split(slots: Integers, cuts: Mask) -> list[Integers]:
