@@ -291,6 +291,8 @@ class QueueServer:
         except Stopped as error:
             return _Outcome("cancelled", error.problem, Problem(error.problem))
         except NoClientsLeft as error:
+            if not recipe.plan(recipe.workers).trains:  # all sums of a study have the same sites
+                training.needed = max(training.needed, int(recipe.program.keywords.get("cohort") or 0))
             return _interrupted(error.problem)
         except (Exception, SystemExit) as error:  # a recipe can name code
             return self._judge(training, error)

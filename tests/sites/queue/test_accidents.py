@@ -11,6 +11,7 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.settings import FederationSettings
+from quorate.federated import NoClientsLeft
 from quorate.network import background
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
@@ -263,6 +264,25 @@ def test_a_training_waits_for_each_site_that_is_connected_or_expected(stage, mon
         await stage.report(2, one=decision)
         await stage.reaches("one", "finished")
         assert stage.begun == [("one", 3 if decision == "accepted" else 2)]
+
+    stage.play(script)
+
+
+def test_an_interrupted_study_waits_for_all_of_its_sites(stage):
+    async def lose_a_site(recipe, where):
+        del stage.behaviour["study"], stage.server.board._sites[2]
+        raise NoClientsLeft("the study has waited for its sites")
+
+    async def script():
+        recipe = '[task]\nname = "table"\nfile = "a.csv"\ntarget = "y"\n[program]\nname = "regression"\n'
+        (stage.queue.folder / "study.toml").write_text(recipe)
+        stage.behaviour["study"] = lose_a_site
+        for number, state in ((2, "asked"), (0, "accepted"), (1, "accepted"), (2, "accepted")):
+            await stage.report(number, study=state)
+        await stage.reaches("study", "waiting", "2 of at least 3 clients take part; away: `west`")
+        await stage.report(2, study="accepted")
+        await stage.reaches("study", "finished")
+        assert stage.begun == [("study", 3)] * 2
 
     stage.play(script)
 
