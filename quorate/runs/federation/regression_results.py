@@ -13,7 +13,7 @@ from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
-from quorate.statistics.evaluation.findings import align_with_cohort
+from quorate.statistics.evaluation.alignment import align_with_cohort
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians

@@ -181,7 +181,7 @@ def record_study(where: Path, study: Study) -> None:
         summary |= validation.pooled.model_dump(mode="json", include={"rows", "events", "measures"})
         summary["verdicts"] = {study.sites[site]: each.verdict for site, each in validation.gains.items()}
     if study.validations or study.cohort is not None:
-        from quorate.statistics.evaluation.findings import align_with_cohort
+        from quorate.statistics.evaluation.alignment import align_with_cohort
 
         write_study(where, align_with_cohort(study))
     if study.cohort is not None:

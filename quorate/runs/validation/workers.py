@@ -30,7 +30,7 @@ from quorate.runs.returned_model import model_at_step
 from quorate.runs.validation.fold_files import PARAMETERS, FoldFiles
 from quorate.runs.validation.owners import count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.statistics import Disclosure, Site, run_locally
-from quorate.statistics.evaluation.findings import align_with_cohort
+from quorate.statistics.evaluation.alignment import align_with_cohort
 from quorate.statistics.results import Study, write_study
 from quorate.tasks import Task
 from quorate.tasks.records import Schema

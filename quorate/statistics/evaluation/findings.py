@@ -8,15 +8,16 @@ from typing import Any, NamedTuple
 from quorate.statistics import Answers, Disclosure
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.disclosure import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
-from quorate.statistics.results import CalibrationBin, Estimate, Performance, Study
+from quorate.statistics.results import CalibrationBin, Estimate, Performance
 from quorate.tasks.records import Floats
 
-_SUBJECTS = {
+SUBJECTS = {
     PEOPLE: "all measures are withheld",
     EVENTS: "the number of events and the measures that would reveal it are withheld or rounded",
     ERRORS: "the measures that count right and wrong predictions are withheld",
     CELLS: "sensitivity and specificity are withheld",
 }
+"""What a note says about each tier that is withheld."""
 
 
 class Findings(NamedTuple):
@@ -31,9 +32,7 @@ def _explain(report: Report, total: Mapping[str, float], limits: Disclosure, cov
     """Return why entries are missing. Tiers whose counts are 0 in `total` don't apply to the outcome."""
     if report.counts.get("rows") == 0:
         return "no rows to evaluate"
-    notes = [
-        f"{_SUBJECTS[tier]}, so that another site's small count does not follow by subtraction" for tier in covered
-    ]
+    notes = [f"{SUBJECTS[tier]}, so that another site's small count does not follow by subtraction" for tier in covered]
     explained = {name for tier in covered for name in tier.revealing}
     for tier in TIERS:
         applies = tier is PEOPLE or any(total.get(name) for name in tier.counts)
@@ -41,7 +40,7 @@ def _explain(report: Report, total: Mapping[str, float], limits: Disclosure, cov
             few = f"fewer than {disclosure.find_limit(tier, limits)} people"
             reason = {PEOPLE: few, EVENTS: f"{few} with the event, or without it"}.get(tier)
             note = (
-                f"{_SUBJECTS[PEOPLE]}: {reason}" if reason else f"{_SUBJECTS[tier]}: they would reveal a count of {few}"
+                f"{SUBJECTS[PEOPLE]}: {reason}" if reason else f"{SUBJECTS[tier]}: they would reveal a count of {few}"
             )
             return "; ".join([*notes, note])
     return "; ".join(notes)
@@ -83,27 +82,3 @@ def publish(
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
     return Findings(_to_performance(pooled, has_events, _explain(pooled, total, limits), **curves), by_site, warnings)
-
-
-def align_with_cohort(study: Study) -> Study:
-    """Withhold a site's events from validations on all rows if the cohort's table withholds them.
-
-    Table and validation may choose different sites to cover a small count, and each would then undo the other's choice.
-    """
-    if study.cohort is None or study.event is None:
-        return study
-    rows = [row for row in study.cohort.rows if (row.variable, row.category) == (study.target, study.event)]
-    cells = [pair for row in rows for pair in zip(study.cohort.columns, row.cells, strict=True)]
-    sites = {column.site for column, cell in cells if cell.count is None}
-
-    def withhold_events(shown: Performance) -> Performance:
-        measures = dict(Report({}, shown.measures).cover(EVENTS).measures)
-        note = "; ".join(filter(None, [shown.note, f"{_SUBJECTS[EVENTS]}, as in the cohort's table"]))
-        return shown.model_copy(update={"events": None, "measures": measures, "note": note})
-
-    validations = []
-    for each in study.validations:
-        shown = {site: own for site, own in each.by_site.items() if site in sites and own.events is not None}
-        by_site = each.by_site | {site: withhold_events(own) for site, own in shown.items()}
-        validations.append(each if each.design == "held_out" else each.model_copy(update={"by_site": by_site}))
-    return study.model_copy(update={"validations": tuple(validations)})

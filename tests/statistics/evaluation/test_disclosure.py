@@ -7,8 +7,8 @@ import pytest
 
 from benchmarks.support.simulated_studies import Sample, draw_sample, evaluate_samples
 from quorate.statistics import Disclosure
-from quorate.statistics.evaluation.findings import align_with_cohort
-from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, Study
+from quorate.statistics.evaluation.alignment import align_with_cohort
+from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, Regression, Study
 
 LIMITS = Disclosure(min_cell=5, min_people=10)
 
@@ -104,3 +104,28 @@ def test_events_that_the_cohorts_table_withholds_are_not_in_a_validation_of_the_
     shown, withheld = align_with_cohort(study).validations[0].by_site.values()
     assert shown == found.by_site[0]
     assert (withheld.events, withheld.measures.keys()) == (None, {"auc", "brier", "calibration_slope", "accuracy"})
+
+
+@pytest.mark.parametrize(
+    ("sizes", "events", "rows"),
+    [
+        ((300, 320, 300), (150, 160, 150), [300, 300, 300]),
+        ((301, 320, 300), (151, 160, 150), [None, None, 300]),  # one incomplete row, and a site that covers it
+        ((310, 300, 320), (151, 150, 160), [None, 300, None]),  # ten, of which one has the event
+        ((301, 302, 320), (150, 150, 160), [None, None, None]),  # three together
+        ((300, None, 300), (150, None, 150), [300, None, 300]),  # the table withholds a site's size
+    ],
+)
+def test_no_small_count_is_the_difference_between_the_cohorts_table_and_a_validation(sizes, events, rows):
+    found = evaluate_samples([make_sample(101, 49, 37, 113)] * 3, limits=LIMITS, design="apparent")
+    table = (
+        CohortRow(variable="rows", kind="rows", cells=[Cell(count=each) for each in sizes]),
+        CohortRow(variable="y", kind="category", category="yes", cells=[Cell(count=each) for each in events]),
+    )
+    cohort = Cohort(columns=[CohortColumn(site=each) for each in range(3)], rows=table, min_cell=5)
+    fit = Regression(family="logistic", coefficients=(), rows=900, log_likelihood=0, iterations=1, converged=True)
+    study = Study(sites={}, target="y", event="yes", cohort=cohort, regression=fit, validations=(found,))
+    by_site = align_with_cohort(study).validations[0].by_site.values()
+    assert [each.rows for each in by_site] == rows
+    for each in (each for each in by_site if each.rows is None):
+        assert (each.events, each.measures["accuracy"].value) == (None, round(214 / 300, 2))
