@@ -19,7 +19,7 @@ from quorate.core.global_generators import seeded
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
-from quorate.tasks.partitions import Partition, without_seed
+from quorate.tasks.partitions import Partition, keep_groups, without_seed
 from quorate.tasks.partitions.iid import iid
 from quorate.training.accuracy_probe import resolve_accuracy
 from quorate.training.data_shards import DataShards
@@ -79,7 +79,7 @@ class Training:
     def __init__(
         self, task: Task, partition: Partition, size: int, rand: Rand, device: torch.device | str = "cpu"
     ) -> None:
-        self._shares = DataShards(task.train, partition, size, rand)
+        self._shares = DataShards(task.train, keep_groups(partition, task), size, rand)
         self.task, self.size, self.rand = task, size, rand
         self.samples = len(task.train)
         """Number of all training samples, the first ones of `train`; an attack may append others."""

@@ -64,13 +64,18 @@ def find_test_rows(training: Training, client: int, shard: Tensor, tested: Clien
     """Return the data that hold a client's test rows, and their positions (n,), ascending.
 
     Test data that all clients of a simulation have in common are dealt out among them, so that a row counts once.
+    A person's rows stay together, since intervals treat them as one cluster.
     """
     if tested.how == "held out":
         return training.task.train, tested.positions.sort().values
     if tested.how == "keys":
         return training.task.test, tested.positions
     part = _find_part(training, client, shard)
-    return training.task.test, torch.arange(len(training.task.test))[part :: len(training.shards)]
+    test, records = training.task.test, training.task.records
+    if records is not None and records.schema.has_groups and len(records.test) == len(test):
+        person = torch.from_numpy(np.unique(records.test.person, return_inverse=True)[1])
+        return test, (person % len(training.shards) == part).nonzero()[:, 0]
+    return test, torch.arange(len(test))[part :: len(training.shards)]
 
 
 def build_site(

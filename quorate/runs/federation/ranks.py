@@ -16,6 +16,7 @@ from quorate.network.identity.client_registry import Registry
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation import refuse_study
 from quorate.tasks import Data, Task
+from quorate.tasks.partitions import keep_groups
 from quorate.training.training import Training
 
 
@@ -70,7 +71,7 @@ def shard_of(recipe: Recipe, task: Task, part: tuple[int, int] | None) -> Tensor
     if part is None:
         return torch.arange(len(task.train))
     number, count = part
-    return recipe.partition(task.train, count, Rand(recipe.seed).fold("partition"))[number]
+    return keep_groups(recipe.partition, task)(task.train, count, Rand(recipe.seed).fold("partition"))[number]
 
 
 def training_of_rank(

@@ -91,5 +91,5 @@ def describe_random_sites(recipe: Recipe) -> list[str]:
         return []
     return [
         f"The {recipe.workers} sites are no real ones: [partition] `{name}` has dealt out the rows. Results by site,"
-        " site effects and the strata of Cox regression mean nothing, and a group's rows may be at several sites."
+        " site effects and the strata of Cox regression mean nothing."
     ]

@@ -12,13 +12,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.tasks import Data
+from quorate.tasks import Data, Task
+from quorate.tasks.data.samples import subset
 
 Partition = Callable[[Data, int, Rand], list[Tensor]]
+_OF_ROWS = {f"{__name__}.{name}" for name in ("iid", "dirichlet", "shards", "by_size")}
 
 
 def with_seed(partition: Partition, seed: int) -> Partition:
@@ -35,6 +40,33 @@ def without_seed(partition: Partition) -> Partition:
     while isinstance(partition, partial):
         partition = partition.args[0] if partition.func is _with_stream else partition.func
     return partition
+
+
+def keep_groups(partition: Partition, task: Task) -> Partition:
+    """Return a partition that divides a task's groups instead of its rows. A group has the label of its first row.
+
+    A client measures the model on rows that it holds out. If other clients trained on further rows of the same people,
+    these measures would be too good. A natural partition, and the user's own, are unchanged.
+    """
+    records = task.records
+    if records is None or not records.schema.has_groups or len(records.train) != len(task.train):
+        return partition
+    if getattr(without_seed(partition), "__module__", None) not in _OF_ROWS:
+        return partition
+    return partial(_divide_groups, partition, records.train.person)
+
+
+def _divide_groups(partition: Partition, person: NDArray[np.int64], data: Data, size: int, rand: Rand) -> list[Tensor]:
+    _, first, group = np.unique(person, return_index=True, return_inverse=True)
+    if 0 < len(first) < size:
+        raise RecipeError(
+            f"{size} workers can't share the {len(first)} groups of the training data: each needs at least one",
+            f"use at most {len(first)} workers, or name the column with people's ids as `group` in [task]",
+        )
+    owner = torch.empty(len(first), dtype=torch.int64)
+    for worker, groups in enumerate(partition(subset(data, torch.from_numpy(first)), size, rand)):
+        owner[groups] = worker
+    return by_owner(owner[torch.from_numpy(group)], size)
 
 
 def require_samples(data: Data, size: int) -> None:

@@ -5,10 +5,12 @@ import polars as pl
 import pytest
 import torch
 
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-from quorate.federated.evaluation import split_samples, split_validation_samples
+from quorate.federated.evaluation import ClientTestData, split_samples, split_validation_samples
+from quorate.federated.statistics.records import find_test_rows
 from quorate.proofs.procedure import job_of
+from quorate.runs.federation.ranks import shard_of
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.stratified import Splitter
@@ -73,6 +75,26 @@ def test_no_split_separates_a_group(tmp_path):
     ids = [{people[mark] for mark in list_marks(each)} for each in parts]
     assert all(ids)
     assert sum(map(len, ids)) == len(set.union(*ids)) == 50
+
+
+@pytest.mark.parametrize("name", ["iid", "dirichlet", "shards", "by_size"])
+def test_a_partition_gives_all_rows_of_a_group_to_one_worker(tmp_path, name):
+    frame = draw_patients(80, visits=4).sample(fraction=1.0, shuffle=True, seed=0)
+    frame.write_csv(tmp_path / "t.csv")
+    people = dict(zip(frame["mark"], frame["patient"], strict=True))
+    recipe = build_recipe(tmp_path, {"partition": {"name": name, "seed": 1}}, group="patient")
+    training = recipe.training(3, tmp_path)
+    rows = training.task.records.train
+    ids = [{people[mark] for mark in list_marks(rows.select(shard.numpy()))} for shard in training.shards]
+    assert sum(map(len, ids)) == len(set.union(*ids)) == 16
+    assert torch.cat(training.shards).sort().values.tolist() == list(range(64))
+    assert torch.equal(shard_of(recipe, training.task, (1, 3)), training.shards[1])
+    common = ClientTestData("all", torch.arange(16))
+    tested = [find_test_rows(training, client, shard, common)[1] for client, shard in enumerate(training.shards)]
+    assert sorted(map(len, tested)) == [4, 4, 8]
+    assert sum(training.task.records.test.select(each.numpy()).count_people() for each in tested) == 4
+    with pytest.raises(RecipeError, match="17 workers can't share the 16 groups"):
+        recipe.prepare(training.task, 17)
 
 
 def test_equal_ids_in_the_files_of_one_site_are_one_person(tmp_path):
