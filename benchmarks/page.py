@@ -1,7 +1,8 @@
-"""Write docs/benchmarks.md from the stored results, `benchmarks/results/*.json`.
+"""Write the benchmark pages from the stored results, `benchmarks/results/*.json`.
 
-The heading of a section is the first line of a benchmark's docstring. A paragraph of the docstring that begins with
-"Reading:" stands below the tables. Each figure with a `row` is a cell; see `figures.figure`.
+`docs/benchmarks.md` is the summary, and `docs/benchmarks/` has a page for each topic. The heading of a section is the
+first line of a benchmark's docstring. A paragraph of the docstring that begins with "Reading:" explains the tables.
+Each figure with a `row` is a cell; see `figures.figure`.
 """
 
 from __future__ import annotations
@@ -9,130 +10,64 @@ from __future__ import annotations
 import ast
 import json
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from benchmarks.support.paths import RESULTS, ROOT, find_scripts
+from benchmarks.support.topics import TOPICS, Topic, is_timed
 
-PAGE = ROOT / "docs" / "benchmarks.md"
-TOPICS: Mapping[str, Sequence[str]] = {
-    "Slow links": (
-        "pairs",
-        "skewed_data",
-        "two_sites",
-        "slow_links",
-        "overlap",
-        "frameworks",
-        "transformer",
-        "hot_path",
-        "selection",
-        "wire",
-        "collectives",
-        "unequal_links",
-        "diloco_table",
-    ),
-    "Accuracy": ("papers", "accuracy", "periods", "easgd", "batch_norm", "convex", "comparisons"),
-    "Diagnosis": ("diagnosis",),
-    "The simulator": ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
-    "Real processes": ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects"),
-    "Large models": (
-        *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams"),
-        "pipeline_speed",
-        "pipelines",
-        "sharded_memory",
-        "sharded_sites",
-        "placement",
-        "serving",
-        "language_machines",
-        "corpus_memory",
-    ),
-    "Federations": (
-        "federated_speed",
-        "backward_passes",
-        "federated_scale",
-        "fedavg_table",
-        "federation",
-        "large_rounds",
-        "flower",
-        "volunteers",
-        "tables",
-        "table_reading",
-        "three_sites",
-        "language_sites",
-        "attending_sites",
-        "long_federation",
-    ),
-    "Studies of several sites": ("cohort", "heart", "regressions", "intervals"),
-    "Robustness": (
-        *("defences", "aggregators", "attacks_on_vectors", "equivocation"),
-        *("draco", "draco_same", "draco_table", "blind_vote", "reactive"),
-    ),
-    "Proofs and audits": (
-        *("proofs", "forgeries", "rounding", "fuzz_proofs", "audits"),
-        *("encrypted_forgeries", "encrypted_costs", "encrypted_hospitals"),
-    ),
-    "Privacy": (
-        *(
-            "secure_aggregation",
-            "drop_outs",
-            "homomorphic",
-            "private_prediction",
-            "two_party_prediction",
-            "differential_privacy",
-        ),
-        *("membership", "gradient_inversion", "distance_correlation", "nopeek"),
-    ),
-}
-"""Benchmarks in the order of the page; others follow at its end."""
-_BEGINNING = """\
+DOCS = ROOT / "docs"
+_SUMMARY = """\
 # Benchmarks
 
-Each section answers one question, with a script of `benchmarks/`, which has a folder for each topic. Run the command
-below a table in the repository's root. `make bench` runs all scripts in a quick form, and prints which figures reach
-what is asked of them. Full runs store their figures in `benchmarks/results/`, from which `python -m benchmarks.page`
-makes this page.
+| topic | main findings |
+| --- | --- |
+{rows}
 
-Ratios are medians of alternating runs; brackets hold the lower and upper quartile. Shaped networks are network
-namespaces of one machine, and need root. Where a caption names no machine, it is: {machine}.
+Below each table stand its command, machine and commit. Run the command in the repository's root; `make bench` runs a
+quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs, and brackets
+hold the lower and upper quartile unless a table says otherwise. Slow networks are shaped network namespaces on one
+machine, and need root. Nothing was measured on a GPU.
+
+A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
 """
 
 
-def page() -> str:
-    """Return the text of the page."""
-    stored = {path.stem: json.loads(path.read_text()) for path in sorted(RESULTS.glob("*.json"))}
-    usual = Counter(_machine(run) for runs in stored.values() for run in runs if _tables(run)).most_common(1)
-    machine = usual[0][0] if usual else ""
-    placed = {name for names in TOPICS.values() for name in names}
-    topics = {**TOPICS, "Others": [name for name in stored if name not in placed]}
-    parts = [_BEGINNING.format(machine=machine)]
-    for topic, names in topics.items():
-        sections = [_section(name, stored[name], machine) for name in names if name in stored]
-        if any(sections):
-            parts += [f"## {topic}\n", *filter(None, sections)]
-    return "\n".join(parts)
+def render_pages() -> dict[Path, str]:
+    """Return the text of the summary and of each topic's page, by path."""
+    rows = [f"| [{topic.title}](benchmarks/{topic.page}) | {topic.findings} |" for topic in TOPICS]
+    pages = {DOCS / "benchmarks" / topic.page: _render_topic(topic) for topic in TOPICS}
+    return {DOCS / "benchmarks.md": _SUMMARY.format(rows="\n".join(rows)), **pages}
 
 
-def _section(name: str, runs: Iterable[Mapping[str, Any]], usual: str) -> str:
-    """Return question, tables and explanation of a benchmark; "" if it has no tables.
+def _render_topic(topic: Topic) -> str:
+    sections = filter(None, map(_render_section, topic.benchmarks))
+    introduction = "The [summary](../benchmarks.md) explains how these figures are measured.\n"
+    return "\n".join([f"# {topic.title}\n", introduction, *sections])
 
-    Args:
-        usual: the machine that captions don't name.
-    """
-    tables = [f"{text}\n{_caption(run, usual)}\n" for run in runs if (text := _tables(run))]
-    if not tables:
+
+def _render_section(name: str) -> str:
+    """Return the heading, explanation and tables of a benchmark; "" if it has no stored tables."""
+    path = RESULTS / f"{name}.json"
+    runs = [run for run in json.loads(path.read_text()) if _tables(run)] if path.exists() else []
+    for run in [run for run in runs if is_timed(run["command"]) and not run["idle"]]:
+        print(f"left out, as the machine was not idle: {run['command']}")
+        runs.remove(run)
+    if not runs:
         return ""
-    question, reading = _described(find_scripts()[name])
-    return "\n".join([f"### {question}\n", *tables, *([f"{reading}\n"] if reading else [])])
+    heading, reading = _read_docstring(find_scripts()[name])
+    tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in runs]
+    return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
 
 
-def _described(path: Path) -> tuple[str, str]:
-    """Return the first line of a benchmark's docstring, and how its figures are to be read."""
+def _read_docstring(path: Path) -> tuple[str, str]:
+    """Return the first line of a benchmark's docstring, and its paragraph on how to read the figures."""
     paragraphs = (ast.get_docstring(ast.parse(path.read_text())) or path.stem).split("\n\n")
     reading = next((each for each in paragraphs if each.startswith("Reading:")), "")
     reading = " ".join(reading.removeprefix("Reading:").split())
-    return " ".join(paragraphs[0].split()), reading[:1].upper() + reading[1:]
+    is_symbol = reading.partition(" ")[0] in ("s", "tau")
+    return " ".join(paragraphs[0].split()).rstrip("."), reading if is_symbol else reading[:1].upper() + reading[1:]
 
 
 def _tables(run: Mapping[str, Any]) -> str:
@@ -153,15 +88,11 @@ def _tables(run: Mapping[str, Any]) -> str:
     return "\n".join(texts)
 
 
-def _caption(run: Mapping[str, Any], usual: str) -> str:
-    """Return command, date, and the machine if it is not the usual one."""
-    machine, busy = _machine(run), ", beside other work" if run["idle"] is False else ""
-    return f"`{run['command']}`, {run['date']}{'' if machine == usual else f', {machine}'}{busy}"
-
-
-def _machine(run: Mapping[str, Any]) -> str:
+def _caption(run: Mapping[str, Any]) -> str:
+    """Return the command, machine, commit and date of a run."""
     versions = ", ".join(f"{name} {version}" for name, version in run["versions"].items())
-    return f"{run['processor']}, {run['cores']} cores, {versions}"
+    machine = f"{run['processor']}, {run['cores']} cores, {versions}"
+    return f"`{run['command']}` ({machine}; commit {run['commit']}, {run['date']})"
 
 
 def _line(cells: Iterable[str]) -> str:
@@ -195,8 +126,10 @@ def number(value: float | str | None) -> str:
 
 
 def main() -> None:
-    """Write the page."""
-    PAGE.write_text(page())
+    """Write all pages."""
+    for path, text in render_pages().items():
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ NAVIGATION = {
     "What if the data must stay where it is?": [
         "federated",
         "studies",
+        "sites",
         "own-training",
         "vertical",
         "privacy",
@@ -85,11 +86,13 @@ def _document(page: str) -> str:
 
 
 def _read(app, name: str, source: list[str]) -> None:
-    """Add what only the site needs: the navigation, and the pages below the overview of recipes."""
+    """Add what only the site needs: the navigation, and the pages below those on recipes and benchmarks."""
     if name == root_doc:
         source[0] += f"\n\n{toctrees()}\n"
     elif name == "docs/reference/recipes":
         source[0] += "\n\n```{toctree}\n:hidden:\n:glob:\n\nrecipes/*\n```\n"
+    elif name == "docs/benchmarks":
+        source[0] += "\n\n```{toctree}\n:hidden:\n:glob:\n\nbenchmarks/*\n```\n"
 
 
 def _finish(app, error: Exception | None) -> None:

@@ -1,4 +1,4 @@
-"""How much accuracy does each codec cost?
+"""Accuracy lost by each compression codec.
 
 Synchronous SGD on the simulator, 4 workers, k = 0.001 d with error feedback: a residual network on CIFAR-10 (77,850
 parameters, 78 entries a message) and the recurrent character model on Shakespeare's text (47,521). Three seeds, which
@@ -13,8 +13,8 @@ out, and it says which. --reduced (some 15 minutes) does the recommended codecs 
 messages are far from what they reach. The recommended codecs take an hour, all of them four. `--quick` trains an MLP of
 19,210 parameters on scikit-learn's digits instead.
 
-Reading: compared with uncompressed training of equally many steps. Sparse messages need long runs: with a third of the
-steps, they lose 9 points.
+Reading: changes relative to uncompressed training with the same number of steps. Sparse codecs need long runs: with a
+third of the steps, they lose 9 points.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "digits": {"steps": 1_000, "batch": 16, "lr": 0.1},
 }
 COLUMNS = {
-    "cifar10": "CIFAR-10, points of accuracy",
-    "shakespeare": "Shakespeare, perplexity",
+    "cifar10": "CIFAR-10: change in accuracy, points",
+    "shakespeare": "Shakespeare: change in perplexity",
     "digits": "digits, points of accuracy",
 }
 
@@ -185,7 +185,7 @@ def report_codec(task: str, codec: str, steps: int, both: list[tuple[dict[str, A
     name, goal = f"{task}: {codec} over dense, {unit}", target if advised else None
     figure(name, statistics.median(seeds), goal, seeds=seeds, steps=steps, **place, column=COLUMNS[task], text=text)
     if task != "shakespeare":
-        figure(f"{task}: {codec}, bytes of a message", both[0][0]["bytes"], **place, column="bytes of a message")
+        figure(f"{task}: {codec}, bytes per message", both[0][0]["bytes"], **place, column="bytes per message")
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Does batch normalisation train equally well on several workers?
+"""Test accuracy of models with batch normalisation on several workers and in federations.
 
     python -m benchmarks.accuracy.batch_norm workers      # 1 and 8 workers with the same total batch, seeds 0 to 2
     python -m benchmarks.accuracy.batch_norm resnet18     # the same with ResNet-18, on the lossless images
@@ -7,8 +7,8 @@
 By default, the first and the last. The model is the ResNet of 8 layers of `quorate/tasks/cifar10.py`, unless it is
 named, the data a subset of CIFAR-10. `--quick` trains 1 and 8 workers for an epoch.
 
-Reading: test accuracy. In the federation, clients have different labels, so that local statistics don't fit the shared
-weights: average them, or use group normalisation.
+Reading: in the federation, clients have different labels, so local batch statistics do not fit the shared weights.
+Average the statistics, or use group normalisation.
 """
 
 from __future__ import annotations

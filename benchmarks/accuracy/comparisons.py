@@ -1,4 +1,4 @@
-"""How often does `quorate compare` find a difference by several seeds, where there is one and where there is none?
+"""Statistical reliability of `quorate compare`: interval coverage, false alarms and power.
 
 The first tables are by drawn numbers: how often an interval holds the true mean, how often many equal methods show any
 difference, and how often a method with 0.78 is shown to be worse than others with 0.95. Then a small recipe is
@@ -7,8 +7,10 @@ none twice, as if they were those of two recipes. The last table compares `quora
 the same recipes one after the other, and nothing else; and a sweep that was interrupted and continued with one that was
 not.
 
-Reading: Intervals are by Student's t at 97 %. In the last row, few results are very large: a few seeds miss them.
-Among equal methods, 3 % may show a difference. Brackets hold the rate of Tukey's test, which pools all variances.
+Reading: intervals use Student's t at the 97 % level; rows of the coverage table are the distribution of results over
+seeds. With strongly skewed results, a few seeds miss the rare large values. Among equal methods, at most 3 % of
+comparisons should report a difference; parentheses hold the rate of Tukey's test, which pools all variances.
+"Deviation" is the standard deviation over seeds.
 """
 
 from __future__ import annotations
@@ -104,7 +106,7 @@ def coverage(times: int) -> None:
             share = 100 * sum(each.low <= mean <= each.high for each in found) / times
             figure(
                 f"intervals that hold the mean, {name}, {seeds} seeds", share, None if name == EXTREME else 90.0,
-                table="intervals that hold the true mean", row=name, column=f"{seeds} seeds", unit="%",
+                table="intervals that contain the true mean", row=name, column=f"{seeds} seeds", unit="%",
             )  # fmt: skip
 
 
@@ -125,7 +127,8 @@ def families(times: int) -> None:
             tukey = 100 * np.mean(np.ptp(tables.mean(axis=2), axis=1) > critical * np.sqrt(pooled / seeds))
             figure(
                 f"equal methods that show a difference, {name}, {seeds} seeds", float(share), unit="%",
-                table="equal methods that show any difference", row=name, column=f"{seeds} seeds",
+                table=("false alarms: comparisons of equal methods that report a"
+" difference"), row=name, column=f"{seeds} seeds",
                 text=f"{share:.1f} % ({tukey:.1f} %)",
             )  # fmt: skip
     for seeds in (3, 5):
@@ -135,7 +138,8 @@ def families(times: int) -> None:
             shown = [any(each.other == "7" and each.interval.low > 0 for each in family) for family in found]
             figure(
                 f"0.78 is shown to be worse than 0.95, {name}, {seeds} seeds", float(100 * np.mean(shown)), unit="%",
-                table="of 8 methods, 0.78 is shown to be worse than 0.95", row=name, column=f"{seeds} seeds",
+                table=("power: among 8 methods, one with 0.78 is found worse than one with"
+" 0.95"), row=name, column=f"{seeds} seeds",
             )  # fmt: skip
 
 
@@ -165,7 +169,7 @@ def found_differences(runs: int, times: int) -> None:
         effect = 0.0 if is_equal else 100 * float(usual.mean() - slow.mean())
         figure(
             f"comparisons that show a difference, {name}", 100 * shown / times, target, at_least=at_least,
-            table=table, row=name, column="show a difference", unit="%", runs=len(flat),
+            table=table, row=name, column="report a difference", unit="%", runs=len(flat),
         )  # fmt: skip
         figure(
             f"true difference, {name}", effect, table=table, row=name, column="true difference",

@@ -1,12 +1,12 @@
-"""Does distributed gradient descent end where centralised descent does?
+"""Distance of distributed gradient descent from centralised descent on convex problems.
 
 A support vector machine, logistic regression and k-means in float64, by 50 full gradients (20 on the data set a9a): 2,
 5 and 16 simulated workers with shards of unequal size, weighted by it, against a plain loop over the pooled data.
 Measured is the largest difference of a parameter, over all workers. The figures hardly depend on the machine. `--quick`
 leaves out a9a, as does a folder without `libsvm/`.
 
-Reading: the largest difference of a parameter from those of a plain loop over the pooled data. Synchronous workers end
-there up to rounding; local steps lead elsewhere, since shards differ.
+Reading: each cell is the largest absolute difference of any parameter from a plain loop over the pooled data.
+Synchronous training agrees up to rounding. Local SGD does not, because the workers' shards differ.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""With how long averaging periods does elastic averaging still train?
+"""Training loss of elastic averaging (EASGD) as the averaging period grows.
 
 Training loss of the model that each program returns, after equal numbers of samples: EASGD and EAMSGD (Nesterov 0.9;
 the source has 0.99), both asynchronous, against local SGD (synchronous averages) and asynchronous SGD (Downpour), for
@@ -8,8 +8,8 @@ that of the initial parameters, or none, counts as diverged. The stability borde
 
 Digits without a data folder and with `--quick`, else MNIST.
 
-Reading: training loss. Elastic averaging is stable at periods with which Downpour diverges. Local SGD, which averages
-all workers at once, is better still.
+Reading: tau is the number of local steps between two averagings. Elastic averaging is stable at periods where Downpour
+diverges. Local SGD, which averages all workers at once, reaches a lower loss at long periods.
 """
 
 from __future__ import annotations

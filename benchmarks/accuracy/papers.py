@@ -1,11 +1,13 @@
-"""Which published results do the recipes in `recipes/papers/` reproduce?
+"""Published results that the recipes in `recipes/papers/` reproduce.
 
 The recipes of FedAvg, SCAFFOLD and ByzFL are run with several seeds; `--only fedavg` runs those of one paper, and
-`--only` none. What `fedavg_table.py`, `periods.py` and `draco_table.py` have compared with these papers is taken from
-their stored results. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
+`--only` none. The figures of ADPSGD are taken from the stored results of
+`periods.py`. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
 with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
 
-Reading: brackets hold the interval of the mean over all seeds; where there are none, it is one run.
+Reading: brackets hold the confidence interval of the mean over seeds; a figure without brackets is a single run. ADPSGD
+is the adaptive averaging period of Jiang and Agrawal. Further comparisons with papers are in the tables of
+[FedAvg](federations.md) and [DRACO](robustness.md).
 """
 
 from __future__ import annotations
@@ -70,14 +72,13 @@ RATE = "one learning rate, not the best of many"
 BYZFL = "2NN, not a CNN; Dirichlet(0.5); 200 steps, not 800; one attack"
 LOSS = "{}: loss of ADPSGD over constant period, median of seeds"
 SPEED = "cifar10, {} Gbit/s, ratio {}: speed-up over every step"
-TIMES = "fc, reversed, {} Byzantine: {} to 88 %, times as fast as the geometric median"
 PAPERS: dict[str, Sequence[Result]] = {
     "fedavg": [
         Result("FedAvg, IID: rounds to 97 %", "87", RATE, ("fedavg_2017_fed_avg",), "steps", "accuracy=0.97"),
     ],
     "scaffold": [
         Result(
-            "SCAFFOLD: accuracy, less FedAvg's",
+            "SCAFFOLD: accuracy gain over FedAvg",
             "1.4 points",
             "MNIST, not EMNIST; Dirichlet(0.1), not 10 % similar; 30 rounds, not 1,000",
             ("scaffold_2020_scaffold", "scaffold_2020_fed_avg"),
@@ -89,16 +90,10 @@ PAPERS: dict[str, Sequence[Result]] = {
     ],
 }
 STORED = [
-    Stored(
-        "FedAvg, two digits each: rounds to 97 %",
-        "664",
-        RATE,
-        "fedavg_table",
-        ("2NN, two digits each, E = 1: fewest rounds",),
-    ),
-    Stored("FedAvg, CNN, IID: rounds to 99 %", "34", RATE, "fedavg_table", ("CNN, IID, E = 1: fewest rounds",)),
     *(
-        Stored(f"ADPSGD, {label}: loss over a constant period's", "below 1", differs, "periods", (LOSS.format(name),))
+        Stored(
+            f"ADPSGD, {label}: loss relative to a constant period", "below 1", differs, "periods", (LOSS.format(name),)
+        )
         for name, label, differs in (
             ("cifar10", "CIFAR-10", "ResNet of 8 layers, not GoogLeNet; a fifth of the images"),
             ("mnist", "MNIST", "2NN, not GoogLeNet on CIFAR-10"),
@@ -106,7 +101,7 @@ STORED = [
     ),
     *(
         Stored(
-            f"ADPSGD, {link} Gbit/s: speed over averaging every step",
+            f"ADPSGD, {link} Gbit/s: speed-up over averaging every step",
             f"{published}x",
             "simulated, with the ratio of communication to computation that the published figure implies",
             "periods",
@@ -114,27 +109,12 @@ STORED = [
         )
         for link, ratio, published in ((100, 0.32, 1.27), (10, 1.26, 1.95))
     ),
-    *(
-        Stored(
-            f"DRACO, {code}, {f} of 45 Byzantine: speed over the geometric median",
-            f"{published}x",
-            "simulated; a geometric median that takes a tenth of the time",
-            "draco_table",
-            (TIMES.format(f, code),),
-        )
-        for code, f, published in (
-            ("repetition", 1, 4.1),
-            ("repetition", 5, 3.1),
-            ("cyclic", 1, 3.7),
-            ("cyclic", 5, 2.7),
-        )
-    ),
 ]
 MISSING = {
-    "DRACO's cyclic code is no faster than the geometric median": "the published median took ten times as long, and the"
-    " code sends twice as many bytes",
     "FedAvg's CNN where clients have two digits each": "350 rounds take an hour of one core",
-    "FedAvg on CIFAR-10 and Shakespeare, SCAFFOLD on EMNIST": "the data sets, or the same division, are not at hand",
+    "FedAvg on CIFAR-10 and Shakespeare, SCAFFOLD on EMNIST": (
+        "the data sets, or the papers' partitions, were not available"
+    ),
     "ADPSGD on ImageNet, DRACO with ResNet-18": "a CPU would take weeks",
     "ByzFL's heat maps": "they show accuracies as colours, without numbers",
 }
@@ -191,8 +171,8 @@ def record(result: Result | Stored, values: Sequence[float]) -> None:
         mean, text = own.mean, f"{own.mean:.3g}"
         if len(values) > 1:
             text += f" [{own.low:.3g}, {own.high:.3g}]"
-    figure(result.row, mean, text=text, seeds=values, column="here", **cell)
-    figure(f"{result.row}, what differs", None, text=result.differs, column="what differs here", **cell)
+    figure(result.row, mean, text=text, seeds=values, column="Quorate", **cell)
+    figure(f"{result.row}, what differs", None, text=result.differs, column="differences from the paper", **cell)
 
 
 if __name__ == "__main__":

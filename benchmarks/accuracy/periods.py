@@ -1,4 +1,4 @@
-"""Does an adaptive averaging period train better than a constant one?
+"""Final training loss with an adaptive averaging period (ADPSGD) and a constant one.
 
 ADPSGD (`training/sync_periods/adaptive.py`) with its published constants (from memory: first period 4, a quarter of the
 run to sample, 0.7 and 1.3) against a constant period with exactly as many averagings, spread evenly, 16 simulated
@@ -13,8 +13,8 @@ computation that the paper's speed-ups imply for a period of 8 without overlap (
 
 Source: Jiang and Agrawal, arXiv 2007.06134. One torch thread a run, two runs at once.
 
-Reading: training loss at the end. Both periods average equally often. In short runs, both are behind averaging every
-step.
+Reading: both schedules average equally often in total. In short runs, both end with a higher loss than averaging after
+every step.
 """
 
 from __future__ import annotations

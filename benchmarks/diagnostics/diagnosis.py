@@ -1,13 +1,12 @@
-"""Does the diagnosis name the cause of a bad result, and no cause for a good one?
+"""How often the automatic diagnosis finds the cause of a bad training run.
 
     python -m benchmarks.diagnostics.diagnosis --quick     # 4 broken and 2 healthy trainings
     python -m benchmarks.diagnostics.diagnosis             # 60 broken and 40 healthy ones
     python -m benchmarks.diagnostics.diagnosis --seed 1    # other trainings
 
-Reading: tasks of ten families, six programs and 21 kinds of faults are drawn at random. They were written independently
-of the diagnosis, which has no experiment for three of these kinds. A healthy training reaches 90 % of the gain over a
-constant guess that a plain PyTorch loop reaches. A broken one is a healthy one with one fault, by which it loses
-35 % of its gain or diverges.
+Reading: the runs are drawn at random from ten task families, six programs and 21 kinds of injected faults. They were
+written independently of the diagnosis, which has no experiment for three of these kinds. A healthy run reaches 90 % of
+the improvement over the constant baseline that a plain PyTorch loop reaches.
 """
 
 import argparse
@@ -212,13 +211,21 @@ def main() -> None:
             f"{verdict:8}", t.family, t.program, fault.__name__ if fault else "healthy", found["sentence"], flush=True
         )
     for row, verdict, target in (
-        (f"right cause, of {broken} broken ones", "right", broken // 2),
+        (f"correct cause, of {broken} broken runs", "right", broken // 2),
         ("no cause", "unknown", None),
         ("wrong cause", "wrong", broken // 20),
-        (f"alarm, of {healthy} healthy ones", "alarm", 1),
+        (f"false alarm, of {healthy} healthy runs", "alarm", 1),
     ):
         count = tally[verdict]
-        figures.figure(row, count, target, at_least=verdict == "right", table="trainings", row=row, text=str(count))
+        figures.figure(
+            row,
+            count,
+            target,
+            at_least=verdict == "right",
+            table="outcome of the diagnosis (number of runs)",
+            row=row,
+            text=str(count),
+        )
 
 
 if __name__ == "__main__":

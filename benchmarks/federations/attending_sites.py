@@ -1,4 +1,4 @@
-"""Sites that stay connected: many trainings in turn without a command at any of them, and what their rules keep out.
+"""Sites that stay connected and run queued trainings unattended.
 
 A server with a queue and four sites, real processes on loopback, each with a table of its own. In the middle of the
 trainings, one site is killed and started again, one is revoked, and one joins.
@@ -252,7 +252,7 @@ def in_turn(world: World, trainings: int) -> None:
         states.count("finished"),
         trainings,
         table=TABLE,
-        row=f"of {trainings} trainings in turn, finished, though sites come and go",
+        row=f"queued runs that finish while sites disconnect and return, of {trainings}",
         took_part=took_part,
     )
     figure("seconds for each training, with its preparation", round(seconds, 2))

@@ -1,12 +1,12 @@
-"""Do forward and backward passes by hand beat `torch.func.vmap`?
+"""Speed of hand-written batched gradients, compared with `torch.func.vmap`.
 
 Simulated clients train one epoch in batches of 10 with SGD, on one torch thread, and their updates are added up.
 Contenders, in turn: what Quorate does (`quorate/engines/local_training`), `vmap` of `grad` over the clients, that
 function compiled, and one client after another. The figure is the median over repeats of a peer's time divided by
 Quorate's. At last, the results are compared.
 
-Reading: a pass by hand stays where it is at least 1.5 times as fast as `vmap`. Compiling needs a C++ compiler, and
-seconds for each shape of a batch, which the ratios leave out.
+Reading: Quorate keeps a hand-written pass only where it is at least 1.5 times as fast as `vmap`. Compiling needs a C++
+compiler and some seconds per batch shape, which the ratios leave out.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ def compare(case: Case, repeats: int) -> None:
                 ms={way: 1e3 * quartiles(each)[1] for way, each in seconds.items()},
                 first_s=first[name],
                 unit="x",
-                table="times as fast as",
+                table="speed-up over",
                 row=case.title,
                 column=name,
             )

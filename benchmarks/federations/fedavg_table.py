@@ -1,4 +1,4 @@
-"""How many rounds does federated averaging need, and is it worth taking part?
+"""Federated averaging: rounds to a target accuracy, algorithms on skewed data, and the gain over training alone.
 
 `table`: MNIST, 100 clients of 600 images, 10 a round, batches of 10, E local epochs. Counted are the rounds until a
 test accuracy of 97 % (2NN) or 99 % (CNN), with IID images or two shards of one digit each. Beside them stand those of
@@ -13,7 +13,8 @@ clients train alone, and one that is trained on pooled data with the same settin
 Two processes of one thread train at once, cheap settings first; `--minutes` ends each part in time. `--models 2nn cnn`
 adds the CNN, which takes fifty times as long. `--quick` has one setting of each part.
 
-Reading: clients with few labels do better alone, on these labels. Pooled training has not been tuned.
+Reading: 2NN is the two-layer perceptron of McMahan et al., and E the number of local epochs. Clients with only two
+labels do better alone, when tested on these labels. Training on pooled data was not tuned.
 """
 
 from __future__ import annotations
@@ -246,7 +247,11 @@ def skewed(options: argparse.Namespace, until: float) -> None:
         setting = {"algorithm": best[name].algorithm, "server": best[name].server, "learning_rate": best[name].lr}
         for one in runs:
             if one in done and done[one]["whole"]:
-                place = {"table": "labels by Dirichlet(0.1)", "row": name, "column": f"seed {one.seed}"}
+                place = {
+                    "table": "test accuracy, labels partitioned by Dirichlet(0.1)",
+                    "row": name,
+                    "column": f"seed {one.seed}",
+                }
                 accuracy = 100 * _late(done[one])
                 figure(f"skewed: {name}, seed {one.seed}, accuracy", accuracy, unit="%", **place, **setting)
 

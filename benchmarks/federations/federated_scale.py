@@ -1,4 +1,4 @@
-"""What do 10,000 simulated clients cost, and which server is fastest if some are slow?
+"""Cost of simulating many clients, and time to accuracy with slow clients.
 
 MNIST, the 2NN of McMahan et al. Clients are available for some hours of each day; their speeds are log-normal, and
 their links of four kinds. `scale`: seconds and peak memory of 200 synchronous rounds of 100 among 10,000 clients, whose
@@ -171,7 +171,7 @@ def target(task: Task, size: int, accuracy: float) -> None:
     for name, program in ways.items():
         recorder = Reached(training, 1 if name != "FedBuff" else 4, accuracy)
         found = simulated(program, training, phones(size), recorder)
-        place = {"table": "server", "row": name, "column": f"virtual time to {100 * accuracy:g} %"}
+        place = {"table": "server", "row": name, "column": f"simulated time to an accuracy of {100 * accuracy:g} %"}
         facts = {"round": recorder.round, "best": recorder.best}
         figure(
             f"{name}: virtual seconds to {100 * accuracy:g} %", recorder.seconds, unit="s", **place, **facts, **found

@@ -1,4 +1,4 @@
-"""What does a simulated round of federated averaging cost?
+"""CPU time of a simulated round of federated averaging, compared with other simulators.
 
 `quorate run`, a plain PyTorch loop and other simulators train the same clients: random examples of MNIST's shape, one
 epoch in batches of 10, SGD. Each runs in turn, in a process of its own with one torch thread. The CPU time is that of
@@ -9,7 +9,8 @@ after a round are compared with the loop's, in float32 and float64.
 a line of JSON (`pfl_sim.py`, `flower_sim.py`, `fedlab_sim.py`), each run by the interpreter that `--pfl`, `--flower` or
 `--fedlab` names. `--quick` trains one model for 5 rounds, twice.
 
-Reading: the ratios depend on the processor. Matrix products take most of what remains of a round's time.
+Reading: 2NN is the two-layer perceptron of McMahan et al. The ratios depend on the processor; matrix products take most
+of Quorate's time.
 """
 
 from __future__ import annotations
@@ -293,7 +294,7 @@ def compare(name: str, work: Work, options: argparse.Namespace) -> None:
             ratio,
             TARGETS.get((name, peer)),
             unit="x",
-            row=f"{LABELS[peer]}, over Quorate",
+            row=f"{LABELS[peer]}, as a multiple of Quorate's",
             quartiles=[low, high],
             **{key: statistics.median(each[key] for each in rows) for key in ("startup_s", "peak_rss_mb")},
             **place,

@@ -1,4 +1,4 @@
-"""How fast is a real federation, and does it survive failures?
+"""Round time and fault tolerance of a real federation over gRPC.
 
 Server and clients are processes with mutual TLS. `round`: 1 MB to each of two clients and back, on loopback; `slow`:
 the same where the server's link has 100 Mbit/s in each direction. `many`: 200 clients on one server.
@@ -10,7 +10,8 @@ Then again, while the server is killed three times, one client is killed and ret
 
 `--quick` has fewer rounds of `round`, `slow` and `mnist`, and no failures.
 
-Reading: each client of `mnist` has two digits only, and those of absent ones are seen in fewer rounds.
+Reading: in the run with failures, the server is killed three times, one client is killed and returns, and another joins
+late. Accuracy falls because each client has only two digits, and those of absent clients are seen in fewer rounds.
 """
 
 from __future__ import annotations
@@ -226,7 +227,7 @@ def measure_slow(quick: bool, netlab: str) -> None:
         subprocess.run([netlab, "down", "--kill", "--lab", "slow"], check=True)
     least = 2 * size * 4 * d / (100e6 / 8)  # the server's link carries all, down and then up
     seconds = statistics.median(times)
-    row = "the same at 100 Mbit/s, over bytes / rate"
+    row = "that round at 100 Mbit/s, relative to the pure transfer time"
     figure(row, seconds / least, 1.3, at_least=False, unit="x", row=row, seconds=seconds, **PLACE)
 
 
@@ -275,7 +276,7 @@ def measure_mnist(quick: bool, data: Path, netlab: str | None) -> None:
             figure(f"{row.partition(':')[0]}: replies counted twice", twice, 0, at_least=False)
             if not failures:
                 same = result["parameters_sha256"] == simulated["parameters_sha256"]
-                row, text = "parameters, beside the simulator's", "equal" if same else "different"
+                row, text = "final parameters, compared with the simulator's", "equal" if same else "different"
                 figure(row, int(same), 1, text=text, row=row, **PLACE)
 
 

@@ -1,10 +1,10 @@
-"""How long does a round take on Flower, and does it give the same parameters?
+"""Round time of the same recipe on Flower and on Quorate's own server.
 
 The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and node keys and two SuperNodes on loopback,
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
 resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
-Reading: the parameters of both equal the simulator's, bit for bit.
+Reading: the final parameters of both are bitwise equal to the simulator's.
 """
 
 from __future__ import annotations
@@ -210,7 +210,9 @@ def main() -> None:
         place = {"table": "MNIST, two clients", "row": name}
         if seconds:
             low, middle, high = quartiles(seconds)
-            figure(f"{name}: seconds of a round", middle, unit="s", column="a round", quartiles=[low, high], **place)
+            figure(
+                f"{name}: seconds of a round", middle, unit="s", column="time per round", quartiles=[low, high], **place
+            )
         same = result["parameters_sha256"] == simulated["parameters_sha256"]
         text = "equal" if same else "different"
         figure(f"{name}: parameters as simulated", int(same), 1, text=text, column="parameters", **place, **more)

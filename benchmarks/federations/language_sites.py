@@ -1,4 +1,4 @@
-"""Does a language model learn more from three sites' texts together than from each site's own, and at which epsilon?
+"""Perplexity of a language model adapted at each site alone and in a federation.
 
 Each site has some paragraphs of its own: of a comedy, a tragedy and a history of Shakespeare, or with `--texts mixed`,
 of Shakespeare, of Python's manual, and of the descriptions of data sets in scikit-learn. All adapt one pretrained
@@ -10,8 +10,8 @@ trains as long as all together, and without noise, the best of its epochs counts
 
 `--quick` trains a model with random weights for a moment, which only shows that all works.
 
-Reading: the perplexity is that of paragraphs that no site has trained on. Bytes are those that a site sends and
-receives in a round.
+Reading: perplexity is measured on paragraphs that no site trained on; lower is better. Epsilon is the differential
+privacy guarantee per paragraph.
 """
 
 from __future__ import annotations
@@ -227,8 +227,8 @@ def main() -> None:
 
         single = alone(tables, data, data / "alone")
         record("each site alone", single, None)
-        joint, done = together(tables, data, data / "together")
-        record("together", joint, single)
+        joint, done = together(tables, data, data / "federated")
+        record("federated", joint, single)
         sent = done.result["bytes"] / chosen.rounds / len(SITES) / 1e6
         figure("MB a round and site", round(sent, 3), 1.0, at_least=False, unit="MB")
         figure("difference of logits in peft", loads_in_peft(done, data, str(data / "model")), 1e-3, at_least=False)

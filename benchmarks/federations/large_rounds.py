@@ -1,4 +1,4 @@
-"""How long does a round of a real federation take with a model of 500 MB, and how much memory does it need?
+"""Round time and memory of a real federation with a 500 MB model.
 
 The server and each client are processes that run a recipe, as `quorate federation serve` and `join` do, with mutual TLS
 on loopback. They keep their state in the folder of temporary files, which must be on a disk.
@@ -17,8 +17,9 @@ aggregator.
 
 Eight clients need 12 GB. The full run takes 8 minutes; `--quick` has a model of 50 MB.
 
-Reading: server and clients share two cores and one disk. Checksums and durable files, which resumption needs, account
-for much of a round's time, as the third row shows. Memory is the peak above that of a process with a tiny model.
+Reading: server and clients share two cores and one disk. Times are multiples of the time that bare TLS sockets need.
+Checksums and durable files, which resuming needs, account for much of a round, as the third row shows. Memory is the
+peak above that of a process with a tiny model.
 """
 
 from __future__ import annotations
@@ -137,7 +138,10 @@ def run_federation(megabytes: int, clients: int, rounds: int, trains: bool = Fal
 
 def record_memory(row: str, members: list[Any], idle: list[Any], megabytes: int, target: float | None = None) -> None:
     """Record the memory of the server and of the largest client, in models."""
-    model, place = 1e6 * (megabytes - 1), {"table": "memory in models", "row": row, "unit": "x", "at_least": False}
+    model, place = (
+        1e6 * (megabytes - 1),
+        {"table": "peak memory, in multiples of the model's size", "row": row, "unit": "x", "at_least": False},
+    )
     whole, in_rounds = ((members[0][key] - idle[0][key]) / model for key in ("whole", "rounds"))
     figure(f"{row}: server", whole, target, column="server", until_last_round=in_rounds, **place)
     client = (max(each["rounds"] for each in members[1:]) - idle[1]["rounds"]) / model
@@ -155,8 +159,13 @@ def measure_time(megabytes: int, repeats: int, idle: list[Any]) -> None:
         seconds["ours"] += members[0]["seconds"]
     medians = {name: statistics.median(each) for name, each in seconds.items()}
     cpu = [round(statistics.median(each["cpu"]), 3) for each in members]
-    place = {"table": "a round without local training", "column": "measured", "unit": "x", "at_least": False}
-    row = f"{megabytes} MB to two clients and back, over bare TLS sockets"
+    place = {
+        "table": "time of a round without training, relative to bare TLS sockets",
+        "column": "measured",
+        "unit": "x",
+        "at_least": False,
+    }
+    row = f"{megabytes} MB to two clients and back, Quorate"
     figure(row, medians["ours"] / medians["bare"], 1.8, row=row, cpu_seconds=cpu, **medians, **place)
     for name, row in (("grpc", "gRPC alone"), ("checked", "TLS sockets with checksums and durable files")):
         figure(f"{row}, over bare TLS sockets", medians[name] / medians["bare"], row=row, **place)

@@ -1,9 +1,11 @@
-"""Does a federation's server stay as it is over 1,000 rounds with 100 clients?
+"""Growth of a federation server's memory and files over 1,000 rounds.
 
 A server in a process of its own, and 100 clients in another one, with a connection each, train a small model over gRPC
 with mutual TLS; a fifth of them is selected for each round. The memory of the server after the first tenth of the
 rounds is compared with that at the end, the slowest rounds with the median one, and the growth of the files in the
 first half with that in the second.
+
+Reading: a ratio of 1 means no growth.
 """
 
 from __future__ import annotations
@@ -122,13 +124,13 @@ def main() -> None:
     growth = [(after[b][1] - after[a][1]) / (b - a) for a, b in ((first, middle), (middle, last))]
     table = f"{rounds:,} rounds with {clients} clients"
     figure(
-        "server's memory at the end, of that after a tenth of the rounds",
+        "server memory at the end / after the first tenth of the rounds",
         end / before,
         1.05,
         at_least=False,
         megabytes=end >> 20,
         table=table,
-        row="server's memory at the end, of that after a tenth of the rounds",
+        row="server memory at the end / after the first tenth of the rounds",
     )
     median, slow = float(np.median(seconds)), float(np.quantile(seconds, 0.99))
     figure(
@@ -138,17 +140,15 @@ def main() -> None:
         at_least=False,
         median_ms=round(1000 * median, 1),
         rounds=len(clock),
-        table=table,
-        row="slowest hundredth of the rounds, of the median",
     )
     figure(
-        "growth of the files in the second half, of that in the first",
+        "bytes written in the second half / in the first half",
         growth[1] / growth[0],
         1.1,
         at_least=False,
         bytes_per_round=round(growth[1]),
         table=table,
-        row="growth of the files in the second half, of that in the first",
+        row="bytes written in the second half / in the first half",
     )
 
 

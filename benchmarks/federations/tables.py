@@ -1,10 +1,11 @@
-"""Is a federation's model of a table as good as others on pooled data?
+"""Test score of the `table` task, compared with scikit-learn on pooled data.
 
 Five public tables are divided among three clients. Each score is the mean of five test sets, which together hold each
 row once: accuracy, and R2 for diabetes. All models get the same columns; of UCI Adult, 6,000 rows are used. `--quick`
 takes one test set, and 1,000 rows of Adult.
 
-Reading: `table` is the task with its defaults, linear models and boosted trees are those of scikit-learn.
+Reading: the score is accuracy, or R2 for diabetes. `table` uses its default settings; the linear models and boosted
+trees are those of scikit-learn.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Is a model of three hospitals, whose programs save tables differently, as good as one of a clean table of all rows?
+"""Accuracy of a federation whose hospitals save their tables in different formats.
 
 One saves Windows-1252 with semicolons and decimal commas, one UTF-8 with a byte-order mark and another order of
 columns, one a workbook with a title, and `Ja` and `Nein` for 1 and 0. Their clients and a server without data are
@@ -7,7 +7,8 @@ patients.
 
 `--quick` trains for 5 rounds instead of 15.
 
-Reading: logistic regression is that of scikit-learn. From the certificates to the predictions, it takes five commands.
+Reading: the baselines train on one clean table of all rows; logistic regression is that of scikit-learn. From the
+certificates to the predictions, the federation takes five commands.
 """
 
 from __future__ import annotations
@@ -159,7 +160,7 @@ def main() -> None:
         (folder / "recipe.toml").write_text(tomli_w.dumps(recipe))
         alone, linear = pooled(folder, recipe), regression(folder)
         together, commands = federated(folder)
-    place = {"table": "4,500 patients of three hospitals", "column": "accuracy for 3,000 new ones", "unit": "%"}
+    place = {"table": "4,500 patients of three hospitals", "column": "accuracy on 3,000 new patients", "unit": "%"}
     figure("logistic regression", linear, row="logistic regression, clean table", **place)
     figure("pooled", alone, row="`table`, clean table", **place)
     figure("federated", together, round(min(alone, linear) - 0.5, 2), row="`table`, three hospitals", **place)

@@ -1,4 +1,4 @@
-"""Do volunteers train as well as a steady cluster, though they come and go, and two of them send nonsense?
+"""Training with volunteers that join and leave, two of which forge gradients.
 
 A server and twelve volunteers are processes in network namespaces: links of 20 Mbit/s up and 100 Mbit/s down, and worse
 ones; a third accept no inbound connections. Every 20 seconds one is killed, or a new one joins. Two forge their
@@ -7,11 +7,11 @@ gradients, one of them after honest replies. They train a small GPT on Shakespea
 The steady cluster has the same batch, optimizer and seed, and is simulated. The question is how many samples volunteers
 need for its final loss, so they take 1.3 times its steps. The network is laid out by `--netlab`; needs root.
 
-Reading: volunteers come and go every 20 seconds, and 2 forge gradients. Twelve of them share two cores, and compute
-for 3 to 5 seconds a step; the longer a step, the less they wait.
-
 With `--hivemind PYTHON`, an interpreter that has hivemind, as many of its peers then train the same model in the same
 network for the same time, and come and go alike; none of them forges.
+
+Reading: every 20 seconds a volunteer is killed or a new one joins. Twelve of them share two cores and compute for 3 to
+5 seconds per step; the longer a step, the less they wait.
 """
 
 from __future__ import annotations
@@ -306,7 +306,7 @@ def main() -> None:
                 ratio,
                 MOST,
                 at_least=False,
-                row="samples for a steady cluster's loss, over its own",
+                row="samples needed to reach a stable cluster's loss, relative to that cluster",
                 table="twelve volunteers",
                 column="measured",
                 text=text,
@@ -348,7 +348,7 @@ def report(lab: Lab, credits: dict[str, Any], most: float | None) -> None:
             30.0,
             at_least=False,
             unit="s",
-            row="a newcomer's first accepted update",
+            row="time until a new volunteer's first update is accepted",
             newcomers=len(useful),
             **rows,
         )

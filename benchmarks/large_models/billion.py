@@ -1,4 +1,4 @@
-"""Can two sites adapt a model of a billion parameters, each in 5 GB?
+"""Peak memory of a LoRA federation with a model of 1.24 billion parameters.
 
 A Llama with the sizes of Llama 3.2 1B (1.24 billion parameters, random, in bfloat16) is trained with LoRA in a real
 federation: a server and two clients, each a process of the command `quorate federation`, over TLS on this machine.
@@ -6,7 +6,7 @@ There are two rounds of one step, on two sequences of 32 tokens.
 
 Takes 2.5 GB of disk, and about three minutes; `--quick` takes a model of 5 million parameters.
 
-Reading: the peak of resident memory of each process, including PyTorch, `transformers` and the mapped checkpoint.
+Reading: the peak resident memory of each process, including PyTorch, `transformers` and the memory-mapped checkpoint.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Click prediction on streamed files against Vowpal Wabbit: rows per CPU second, held-out log loss, and peak memory.
+"""Click prediction on streamed files, compared with Vowpal Wabbit.
 
 Both train logistic regression on 39 hashed fields in one pass over text files, and save the model. CPU seconds are user
 and system time of all processes and threads, from start to end; only Quorate's include the evaluation. The rows are

@@ -1,4 +1,4 @@
-"""How much memory does it take to prepare 100 MB of text for a language model?
+"""Peak memory to tokenise 100 MB of text for a language model.
 
 Generated words, with some accents and emoji, as one text, as paragraphs with a separator, and as JSON lines. Each is
 read, tokenized and packed in a process of its own, which also computes the baseline of token frequencies and the digest
@@ -6,7 +6,8 @@ of the data. The tokens are the bytes of `gpt`, or those of GPT-2.
 
 Takes about ten minutes; `--quick` prepares 2 MB, with bytes only.
 
-Reading: the peak of resident memory of the whole process, including PyTorch and `transformers`.
+Reading: rows give the form of the text, columns the tokeniser. The figure is the peak resident memory of the whole
+process, including PyTorch and `transformers`.
 """
 
 from __future__ import annotations

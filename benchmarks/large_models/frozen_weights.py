@@ -1,4 +1,4 @@
-"""How many bytes does a frozen parameter take in a training with LoRA, beside a plain loop with `peft`?
+"""Memory per frozen parameter in LoRA training, compared with a plain loop with `peft`.
 
 Two Llamas with random weights in bfloat16 differ in their number of blocks. Each is trained for two steps on one
 sequence of 16 tokens, in a process of its own: by a recipe, and by a plain loop, with the weights as stored and in 4
@@ -6,8 +6,8 @@ bits. The plain loop computes in bfloat16 on the stored weights, and takes the 4
 
 Takes about a minute and a half; `--quick` takes smaller models, whose figures are rough.
 
-Reading: the difference of the two peaks of resident memory, over the difference of the numbers of parameters. The peak
-covers loading, the self-check, training, evaluation and storing, and includes the pages of the mapped checkpoint.
+Reading: the increase in peak resident memory between two model sizes, divided by the increase in parameters. The peak
+covers loading, the self-check, training, evaluation and saving, and includes the pages of the memory-mapped checkpoint.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def main() -> None:
         for (quantize, who), (small, large) in peaks.items():
             slope, row = (large.result() - small.result()) / (more - fewer), quantize.replace("none", "bfloat16")
             target = TARGETS[quantize] if who == "Quorate" and not options.quick else None
-            place = {"table": "Bytes of a frozen parameter with LoRA", "row": row, "column": who}
+            place = {"table": "bytes per frozen parameter", "row": row, "column": who}
             figure(f"bytes a parameter, {row}, {who}", round(slope, 2), target, at_least=False, **place)
 
 

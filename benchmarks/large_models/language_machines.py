@@ -1,9 +1,12 @@
-"""A language model on several machines: how quickly it writes, and what it costs if machines are switched off.
+"""Text generation with a language model that is split across machines.
 
 On one machine, Quorate writes in turn with `generate` of `transformers`. On two and three, in a shaped network, the
 speed stands beside the forecast of `quorate place`. Then the machines of a small model are killed again and again while
 they write, by SIGKILL, and started anew, while the first has spares of their blocks; the texts have to be those of one
 machine that nobody has disturbed.
+
+Reading: in the test of failures, machines are killed and restarted during generation, while the first machine holds
+spare copies of their layers.
 """
 
 from __future__ import annotations
@@ -90,8 +93,14 @@ def beside_transformers(name: str, tokens: int, rounds: int) -> None:
         rates.append(2 * tokens / (times[1] + times[2]))
     short, rate = name.rpartition("/")[2], statistics.median(rates)
     ratio = statistics.median(ratios)
-    figure(f"speed over transformers, {short}", ratio, 0.95, table=TABLE, row=f"{short}: speed over transformers")
-    row = f"{short}: one machine, tokens in a second of its processor"
+    figure(
+        f"speed relative to transformers, {short}",
+        ratio,
+        0.95,
+        table=TABLE,
+        row=f"{short}: speed relative to transformers",
+    )
+    row = f"{short}: tokens per CPU second on one machine"
     figure(f"one machine, {short}", rate, table=TABLE, row=row)
 
 
@@ -225,7 +234,12 @@ def on_a_network(folder: Path, name: str, tokens: int, netlab: str) -> None:
         rate, forecast = 1 / float(text), 1 / division.seconds
         row = f"{short}: {count} machines, 50 Mbit/s, 20 ms each way"
         figure(f"{count} machines, {short}", rate, unit="tokens/s", table=TABLE, row=row, forecast=forecast)
-        figure(f"{count} machines over forecast, {short}", rate / forecast, table=TABLE, row=f"{row}, over forecast")
+        figure(
+            f"{count} machines over forecast, {short}",
+            rate / forecast,
+            table=TABLE,
+            row=f"{row}, measured speed / forecast",
+        )
 
 
 def killed(folder: Path, kills: int, tokens: int, length: int) -> None:
@@ -277,13 +291,13 @@ def killed(folder: Path, kills: int, tokens: int, length: int) -> None:
         return sorted(map(max, overlapping))
 
     pauses, others = pauses_after(moments), pauses_after(calm)
-    figure("texts as of one machine", same / len(texts), 1.0, table=TABLE, row="texts as of one machine, of all")
-    figure("tokens", count, tokens, table=TABLE, row=f"tokens, while machines were killed {kills} times")
+    row = "texts identical to a single machine's, with failures"
+    figure("identical texts", 100 * same // len(texts), 100, unit="%", table=TABLE, row=row)
+    figure("tokens", count, tokens, table=TABLE, row=f"tokens generated while machines were killed {kills} times")
     within = sum(each <= 2 for each in pauses) / len(pauses)
-    figure("pauses within 2 s", within, 0.99, table=TABLE, row="pauses of 2 s at most, of all")
+    figure("pauses within 2 s", within, 0.99)
     for what, found in (("after a kill", pauses), ("as long before one", others)):
-        row = f"longest time between two tokens in the half second {what}, median"
-        figure(f"pause {what}", statistics.median(found), unit="s", table=TABLE, row=row, longest=found[-3:])
+        figure(f"pause {what}", statistics.median(found), unit="s", longest=found[-3:])
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The memory that `quorate check` forecasts, against the peak that a run really takes, in ten cases of 1 to 3 GB.
+"""Peak memory that `quorate check` forecasts, compared with the measured peak.
 
 Each case runs as `quorate run` in processes of its own, for a few steps. Its peak is the largest resident memory of any
 of them, as the kernel reports it. The pretrained model is a Llama with random weights in bfloat16.

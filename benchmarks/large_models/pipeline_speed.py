@@ -1,4 +1,4 @@
-"""Is a pipeline as fast as torch's?
+"""Pipeline parallelism compared with `torch.distributed.pipelining`.
 
 The program `pipeline` and `torch.distributed.pipelining` train the same model on two processes of one torch thread, the
 latter over gloo, on the same batches in 8 micro-batches, with AdamW, in turns. Measured are the medians over the pairs
@@ -8,8 +8,8 @@ and whether both end with the same bits.
 Models: 8 layers of 1024 or 2560 with batches of 128; a transformer of 4 layers of 256 with batches of 16 x 64 tokens.
 Twelve minutes on two idle cores; `--quick` has one model, one schedule and two pairs.
 
-Reading: Quorate's `pipeline` over `torch.distributed.pipelining` on two processes; both end with the same bits. Its
-connections take some 15 MB more, which small models show.
+Reading: two processes; rows give the model and the pipeline schedule. Both implementations end with bitwise equal
+parameters. Quorate's connections take about 15 MB more, which shows with small models.
 """
 
 from __future__ import annotations
@@ -273,12 +273,12 @@ def compare(model: str, schedule: str, turns: int) -> None:
     figure(f"{model}, {schedule}: same bits as torch's", float(same), 1.0)
     times = [round(1e3 * median(pair[way]["seconds"] for pair in pairs), 1) for way in ("ours", "torch")]
     row = f"{TITLES[model]}: {SCHEDULES[schedule][1].removesuffix('ZeroBubble')}"
-    for name, key, best in (("steps/s", "seconds", 1), ("processor time", "cpu", 0), ("peak memory", "memory", 0)):
+    for name, key, best in (("steps/s", "seconds", 1), ("CPU time", "cpu", 0), ("peak memory", "memory", 0)):
         ratios = [pair["ours"][key] / pair["torch"][key] for pair in pairs]
         low, middle, high = quartiles([1 / each for each in ratios] if best else ratios)
-        place = {"table": "ours over torch's", "row": row, "column": name}
+        place = {"table": "Quorate / PyTorch", "row": row, "column": name}
         more = {"quartiles": [round(low, 3), round(high, 3)], "ms": times}
-        what = f"{model}, {schedule}: {name}, ours over torch's"
+        what = f"{model}, {schedule}: {name}, Quorate / PyTorch"
         figure(what, round(middle, 3), 1.0, at_least=bool(best), **place, **more)
 
 

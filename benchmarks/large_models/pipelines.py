@@ -1,10 +1,10 @@
-"""What does a pipeline gain if its cut knows the machines?
+"""Pipeline step time with equal stages, and with stages balanced for the machines' speeds.
 
 Machines of speeds 1 : 2 : 4, a model of 48 equal layers and 32 micro-batches, on the virtual clock: the time of a step
 with equal parts over that with balanced ones, once with links of 1 Gbit/s and once of 10 Mbit/s. The figures don't
 depend on the machine, and `--quick` is the full run.
 
-Reading: the time of a step on three machines of speeds 1 : 2 : 4, by the simulator's clock.
+Reading: simulated time of one step on three machines of speeds 1 : 2 : 4.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def unequal_machines() -> None:
         for cut, seconds in (("equal", equal), ("balanced", balanced)):
             figure(f"{name}: seconds of a step, `{cut}`", seconds, unit="s", column=f"`{cut}`", **place)
         ratio = equal / balanced
-        figure(f"{name}: step with equal over balanced parts", ratio, 2.0, unit="x", column="faster", **place)
+        figure(f"{name}: step with equal over balanced parts", ratio, 2.0, unit="x", column="speed-up", **place)
 
 
 def main() -> None:

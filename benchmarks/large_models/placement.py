@@ -1,4 +1,4 @@
-"""How much sooner does a model answer if it is divided between device, edge and cloud?
+"""Inference latency of a model that is split between device, edge and cloud.
 
 1. A network of AlexNet's size and the ready cluster `mobile`, 5 Mbit/s and 20 ms: latency of the best single tier over
    that of the chosen cut with int8 activations, and the accuracy that it loses. The convolutions are random; the last
@@ -10,8 +10,9 @@
 Latencies are forecasts from the tiers' speeds: the first two don't depend on the machine. Needs `mnist/` in the folder
 that QUORATE_DATA names. `--quick` leaves out 1, and trains CNN and exits less.
 
-Reading: latencies of one sample, forecast from the speeds and links in `clusters/`. The cut with `int8` is compared
-with the best single tier, and early exits with the best placement without them.
+Reading: latency of one sample, forecast from the speeds and links of the cluster files `mobile` and `home`. A split
+with `int8` activations is compared with the best single tier, and early exits with the best placement without them. The
+last column gives the points of accuracy lost, and the original accuracy.
 """
 
 from __future__ import annotations
@@ -109,9 +110,9 @@ def compare(name: str, plan: Plan, others: dict[str, Option], target: float) -> 
     ratio = others[best].forecast.seconds / plan.best.forecast.seconds
     more = {"others": seconds, "codec": plan.placement().codec, "tiers": placed}
     place, before, after = {"table": "model, tiers", "row": name}, others[best].forecast, plan.best.forecast
-    figure(f"{name}: latency of `{best}`", 1e3 * before.seconds, unit="ms", column="before", **place)
-    figure(f"{name}: latency of the plan", 1e3 * after.seconds, unit="ms", column="after", **place, **more)
-    figure(f"{name}: latency of `{best}` over the plan's", ratio, target, unit="x", column="sooner", **place)
+    figure(f"{name}: latency of `{best}`", 1e3 * before.seconds, unit="ms", column="baseline latency", **place)
+    figure(f"{name}: latency of the plan", 1e3 * after.seconds, unit="ms", column="optimised latency", **place, **more)
+    figure(f"{name}: latency of `{best}` over the plan's", ratio, target, unit="x", column="speed-up", **place)
     lost = whole.accuracy - plan.best.accuracy
     place |= {"column": "accuracy lost", "text": f"{100 * lost:.2f} of {100 * whole.accuracy:.2f} %"}
     figure(f"{name}: accuracy lost", lost, MOST_LOST, at_least=False, of=whole.accuracy, **place)

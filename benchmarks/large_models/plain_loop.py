@@ -1,4 +1,4 @@
-"""Does a recipe with one worker need more memory or CPU time than a plain PyTorch loop?
+"""Memory and CPU time of a one-worker recipe, compared with a plain PyTorch loop.
 
 `quorate run` and the script `plain_script.py` fine-tune distilgpt2 and SmolLM2-135M-Instruct, as a whole and with LoRA
 of rank 8: 12 steps of AdamW on the same batches of 4 sequences of 64 tokens, in float32 on one thread. Both tokenize
@@ -8,9 +8,8 @@ so it also runs its self-check and its diagnosis, and writes a checkpoint and a 
 Takes about 10 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
 so cheap a training.
 
-Reading: each figure is the recipe's over the plain loop's. Memory is the peak of the resident set. A step of a long run
-is the median of the steps after the second; the recipe's includes a hundredth of a checkpoint, which it writes every
-100 steps.
+Reading: below 1, Quorate needs less. Memory is the peak resident set. The step time is the median of the steps after
+the second; for the recipe, it includes a hundredth of a checkpoint, which is written every 100 steps.
 """
 
 from __future__ import annotations
@@ -143,7 +142,7 @@ def compare(text: str, model: str, lora: bool, options: argparse.Namespace) -> N
         ("step", "CPU time of a step", 1.02),
     ):
         ours, theirs = getattr(recipe, name), getattr(plain, name)
-        place: dict[str, Any] = {"table": "A recipe over a plain loop", "row": row, "column": column}
+        place: dict[str, Any] = {"table": "Quorate / plain loop", "row": row, "column": column}
         figure(f"{row}: {column}", ours / theirs, target, at_least=False, recipe=ours, plain=theirs, **place)
 
 

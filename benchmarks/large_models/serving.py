@@ -1,4 +1,4 @@
-"""Is each request answered exactly once if the link breaks?
+"""Exactly-once answers of a split model while its link breaks.
 
 Device and cloud are threads of one process, connected over loopback with TLS. A request's number is in its input, so an
 answer that was lost, given twice or given to another request would show. Eight callers send 10,000 requests, or 1,000
@@ -77,7 +77,7 @@ def measure(requests: int, device: roles.Running, link: BreakableLink, final: fi
     counts = {
         "lost": requests - len(answered),
         "answered twice": sum(count > 1 for count in answered.values()),
-        "not the model's bits": len(wrong),
+        "answers that differ from the unsplit model's": len(wrong),
     }
     for name, count in counts.items():
         place = {"table": "requests", "row": f"{requests:,}", "column": name, "text": str(count)}

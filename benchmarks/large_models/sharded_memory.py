@@ -1,4 +1,4 @@
-"""Can a model be trained that is too large for one machine?
+"""Training a model that exceeds the memory of one process.
 
 38 layers of 1,024 x 1,024: 40 million parameters, which are 640 MB with Adam's state. Each process may allocate 550 MB
 more than it begins with (RLIMIT_DATA, which also counts memory that is reserved and not touched). One process has no
@@ -7,8 +7,8 @@ of one process with the whole model.
 
 Takes about a minute; `--quick` leaves out `fully_shard`.
 
-Reading: 40 million parameters and Adam's state take 640 MB. The peak is that of a process without a limit, over that of
-one process with the whole model. `sharded_sgd` has `shards = "parameters"`.
+Reading: 40 million parameters and Adam's state take 640 MB. Peak memory is measured per process without a limit,
+relative to one process with the whole model. `sharded_sgd` uses `shards = "parameters"`.
 """
 
 from __future__ import annotations
@@ -180,7 +180,12 @@ def main() -> None:
         failed = min(errors, key=lambda text: "memory" not in text, default=None)  # the others lost this one
         lacks = failed is not None and "memory" in failed
         outcome = "trains" if failed is None else "out of memory" if lacks else "fails"
-        place = {"table": "way", "row": TITLES[way], "column": f"{LIMIT} MB each", "text": outcome}
+        place = {
+            "table": "method",
+            "row": TITLES[way],
+            "column": f"with a limit of {LIMIT} MB per process",
+            "text": outcome,
+        }
         if way in ("sharded_sgd", "pipeline"):
             figure(f"{way} trains with {LIMIT} MB a process", float(failed is None), 1.0, why=failed, **place)
         else:
@@ -191,7 +196,7 @@ def main() -> None:
         peak = max(each["peak"] for each in free)
         whole = whole or peak
         target = 0.65 if way == "sharded_sgd" else None
-        place = {"table": "way", "row": TITLES[way], "column": "peak memory"}
+        place = {"table": "method", "row": TITLES[way], "column": "relative peak memory"}
         if way == "one process":
             place["text"] = f"1 ({whole:.0f} MB)"
         what = f"peak of {way} over that of one process"

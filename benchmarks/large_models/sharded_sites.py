@@ -1,9 +1,9 @@
-"""Does DiLoCo between two sites that shard by FSDP2 train like two unsharded workers, in less memory?
+"""DiLoCo between sites that shard the model with FSDP2: loss and memory.
 
 A transformer learns to continue arithmetic sequences, with AdamW and a synchronisation every 4 steps. Two processes
 each hold all of it; or four processes form two sites, and each holds half. Both see the same samples.
 
-Reading: memory is the largest resident memory of any process, less what it had before it built the model.
+Reading: memory is the largest resident memory of any process, minus what it held before it built the model.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def main() -> None:
         found[size] = ranks[0]["loss"], max(each["memory"] for each in ranks)
         place = {"table": f"{ranks[0]['parameters'] / 1e6:.0f} million parameters, {words[2]} steps", "row": row}
         figure(f"{row}: loss", found[size][0], text=f"{found[size][0]:.5f}", column="loss", **place)
-        figure(f"{row}: memory", found[size][1], unit="MB", column="memory of a process", **place)
+        figure(f"{row}: memory", found[size][1], unit="MB", column="memory per process", **place)
     figure("relative difference of the losses", abs(found[4][0] / found[2][0] - 1), 1e-4, at_least=False)
     figure("memory of a sharded process over an unsharded one", found[4][1] / found[2][1], 0.75, at_least=False)
 

@@ -1,4 +1,4 @@
-"""What does differential privacy cost in accuracy?
+"""Test accuracy under differential privacy.
 
 Two things can be protected. "examples": one client holds all data and trains by DP-SGD, which is the usual setting of
 the literature, with batches of 256, 5 epochs on Adult and 3 on MNIST. "clients": 1,000 clients with equally many
@@ -9,8 +9,9 @@ at all. MNIST has a network of 26,010 parameters. delta = 1e-5; epsilon is compu
 tutorials/README.md, commit 047e1ee): MNIST, the same network, learning rate 0.32, noise 1.2, norm 1, batches of 256 and
 10 epochs. `--quick` protects examples of Adult only, with one epsilon and one epoch.
 
-Reading: noise hides single examples (DP-SGD), or whether one of 1,000 clients took part. For examples, accuracy is lost
-by clipping: epsilon hardly matters. The published accuracy is the mean of 10 runs, ours is of one seed.
+Reading: "examples" protects single examples (DP-SGD); "clients" hides whether one of 1,000 clients took part. With
+DP-SGD, clipping causes the loss of accuracy, and epsilon hardly matters. The published accuracy is the mean of 10 runs;
+Quorate's is one seed.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Is the distance correlation of independent samples 0, and how fast is it?
+"""Bias and speed of the distance correlation that NoPeek uses.
 
 Inputs of 3,072 numbers and activations of 1,000, 64 of each, normally distributed and independent. Measured are the
 mean of 200 draws of the unbiased estimator, and of the usual one (V-statistic); then the milliseconds for a value, and
 for a value with its derivative, in turns with a loop that computes each distance by itself. One thread. `--quick` has
 fewer draws and turns.
 
-Reading: batches of 64 pairs with 3,072 and 1,000 dimensions. NoPeek's loss takes the value with its derivative in each
-step.
+Reading: batches of 64 independent pairs with 3,072 and 1,000 dimensions, whose true distance correlation is 0. NoPeek's
+loss needs the value and its derivative in each step.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def main() -> None:
     values = [(float(distance_correlation(x, z)), float(usual(x, z))) for x, z in (draw() for _ in range(draws))]
     ours, theirs = (statistics.mean(each) for each in zip(*values, strict=True))
     spread = statistics.stdev(value for value, _ in values)
-    place = {"table": "estimator", "column": "mean of independent samples"}
+    place = {"table": "estimator", "column": "mean estimate for independent samples"}
     more = {"row": "unbiased", "standard_deviation": spread}
     figure("independent samples, unbiased estimator", abs(ours), 0.02, at_least=False, **place, **more)
     figure("independent samples, usual estimator", theirs, row="usual", **place)
@@ -80,7 +80,14 @@ def main() -> None:
         place = {"table": "time of", "row": name}
         taken, ratio = statistics.median(each for each, _ in times), statistics.median(b / a for a, b in times)
         figure(f"{name}: ms", taken, 2.0, at_least=False, unit="ms", column="one batch", **place)
-        figure(f"{name}: times faster than a loop", ratio, 200.0, unit="x", column="faster than a loop", **place)
+        figure(
+            f"{name}: times speed-up over a Python loop",
+            ratio,
+            200.0,
+            unit="x",
+            column="speed-up over a Python loop",
+            **place,
+        )
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""Is the sum of protected updates exact if clients are lost?
+"""Exactness of secure aggregation when clients drop out.
 
 A federation of 100 clients on digits, of which 0, 10 or 30 % fail at one stage of the protocol: keys, shares, upload,
 list of survivors or sum. Its parameters are compared with those of the same federation without masks, which loses the
 same clients. `--engine grpc` connects clients over TLS on loopback, many in a process. `--quick` has 20 clients, and
 one loss before and one after the upload.
 
-Reading: an exact sum equals, bit for bit, that of plain fixed-point numbers. Up to 30 % of 100 clients fail at one
-stage of the protocol.
+Reading: an exact sum is bitwise equal to the sum of the plain fixed-point updates. In each scenario, up to 30 % of 100
+clients fail at one stage of the protocol.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ def main() -> None:
                 f"{engine}, {protocol}: share of exact sums",
                 sum(found) / len(found),
                 1.0,
-                table="exact sums",
+                table="scenarios with an exact sum",
                 row=ENGINES[engine],
                 column=f"`{protocol}`",
                 text=f"{sum(found)} of {len(found)}",

@@ -1,4 +1,4 @@
-"""What does a client's update reveal of its images?
+"""Recovery of training images from updates (deep leakage from gradients).
 
 Every attack of `quorate audit` that fits is run on MNIST with new models: `2nn` and `cnn` of the task, and a small
 network with sigmoids and no linear layer that sees enough, as in "Deep leakage from gradients", so that only gradient
@@ -7,8 +7,9 @@ share of correct labels, and the PSNR of the mean image, which needs no update. 
 each cell: true images above, recovered ones below. One model takes 5 to 20 minutes on one core; `--quick` has one
 model, four updates and two trials.
 
-Reading: the median PSNR in dB of the best recovered image, and how many trials recover it up to rounding (60 dB). From
-30 dB on, an image looks like the true one; the mean image reaches 12 to 20 dB.
+Reading: columns are models. Each cell gives the median PSNR in dB of the best recovered image, and the number of trials
+that recover it up to rounding (60 dB). From 30 dB on, an image looks like the true one; the mean image reaches 12 to 20
+dB.
 """
 
 from __future__ import annotations

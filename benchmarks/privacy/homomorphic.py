@@ -1,4 +1,4 @@
-"""What do encrypted sums cost?
+"""CPU time and traffic of homomorphically encrypted aggregation.
 
 10 clients, 10^6 parameters as int32 words each, 3 of 5 key holders needed, and one lost while it decrypts. Each role's
 processor time and bytes are measured with SEAL, and with OpenFHE if a Python has it, beside
@@ -9,9 +9,9 @@ processor time and bytes are measured with SEAL, and with OpenFHE if a Python ha
 Processor time includes the helper process of OpenFHE. A full run takes about 3 minutes and 3 GB of memory; `--quick`
 has 10^5 parameters.
 
-Reading: processor time of a round with 10 clients and a million parameters. Masks need an exchange of keys, which is
-not included. With SEAL, a client encrypts a share for each of the 5 key holders. The owner of TenSEAL's one key can
-decrypt each update.
+Reading: one round with 10 clients and a million parameters. Masks also need a key exchange, which is not included. With
+SEAL, a client encrypts a share for each of the 5 key holders. The owner of TenSEAL's single key can decrypt each
+update.
 """
 
 from __future__ import annotations

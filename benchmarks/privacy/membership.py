@@ -1,4 +1,4 @@
-"""Can an attacker tell who was in the training data?
+"""Success of membership inference attacks.
 
 Each of 64 models, trained on half of the samples, is attacked with the other 63 as shadow models: by LiRA, and by a
 threshold of the loss. Measured are the true-positive rates (TPR) at 0.1 and 1 % false positives (FPR) and the area
@@ -11,8 +11,9 @@ Then the processor seconds for 64 shadow models at once, and for the plain loop,
 Last, the updates of a federation on the digits, each by itself and as their mean, after 10 rounds of 2 epochs. A full
 run takes 4 minutes on one idle core; `--quick` has fewer models, epochs and seeds.
 
-Reading: 0.5 is the AUC of guessing. Each of 64 models is attacked with the others as shadow models; `tables` are
-generated, and their model has a test accuracy of 0.71. In a federation, the mean of all updates reveals nobody.
+Reading: TPR and FPR are the true and false positive rates; an AUC of 0.5 is random guessing. Each of 64 models is
+attacked with the others as shadow models. The `tables` data are generated, and their model has a test accuracy of 0.71.
+In a federation, the attack on the mean of all updates is no better than guessing.
 """
 
 from __future__ import annotations
@@ -107,9 +108,8 @@ def cost(name: str, knowledge: Knowledge, samples: Data, count: int, alone: int)
         seconds = time.perf_counter() - began[0], time.process_time() - began[1]
         wall, processor = (round(each * count / some, 1) for each in seconds)
         target = 60.0 if way == "at once" else None
-        place = {"unit": "s", "table": f"{count} shadow models", "row": name, "column": way}
         what = f"{name}: processor seconds, {count} shadow models {way}"
-        figure(what, processor, target, at_least=False, wall=wall, **place)
+        figure(what, processor, target, at_least=False, wall=wall)
 
 
 def federated(clients: int, seeds: int) -> None:

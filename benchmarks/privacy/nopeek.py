@@ -1,4 +1,4 @@
-"""What does NoPeek's loss hide, and what does it cost?
+"""NoPeek in split learning: quality of reconstructed inputs, and accuracy.
 
 Split learning at several weights of distance correlation. Two clients in turn train a model whose first two layers are
 theirs (`split_learning`, cut = 2): the CNN of `cifar10`, and the 2NN of `mnist`. Then, on test images that the training
@@ -13,11 +13,12 @@ has not seen:
 300 steps of 64 samples, SGD with learning rate 0.05 and momentum 0.9, means of three seeds. `--quick` has MNIST, two
 weights, one seed and 100 steps.
 
-Reading: at a cost of about 2 points of accuracy, distance correlation falls by two thirds, but a decoder still recovers
-most images from the activations.
-
 Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reduction to share activations in distributed
 deep learning", ICDM workshops 2020, section IV. One torch thread a run, two runs at once.
+
+Reading: SSIM and PSNR measure how well an attacker's decoder recovers the inputs from the activations; lower is more
+private. At a cost of about 2 points of accuracy, distance correlation falls by two thirds, but the decoder still
+recovers most images.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ def main() -> None:
             results = [one.result() for one in each]
             means = {key: round(statistics.mean(result[key] for result in results), 4) for key in results[0]}
             spread = {key: round(statistics.pstdev(result[key] for result in results), 4) for key in results[0]}
-            place = {"table": "weight of the loss", "row": f"{TASKS[name]['title']}: {weight:g}"}
+            place = {"table": "data, model: weight of the NoPeek loss", "row": f"{TASKS[name]['title']}: {weight:g}"}
             for key, column in COLUMNS.items():
                 figure(f"{name}, weight {weight:g}: {column}", means[key], column=column, spread=spread[key], **place)
             if weight == given.weights[-1]:

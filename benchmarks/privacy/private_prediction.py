@@ -1,4 +1,4 @@
-"""What does a private prediction cost?
+"""Traffic of private prediction with helper servers, compared with SPU.
 
 Argmax of 1,000 x 10 numbers, ReLU of 12,800, and MNIST's `2nn` (784, 200, 200, 10) for 100 images, on one thread: both
 servers in one process, in turns. Seconds hold what servers and owner compute; bytes are what both servers send to each
@@ -6,8 +6,8 @@ other, and, apart, what the owner deals. `--spu PYTHON`, an interpreter that has
 SEMI2K for the same work, in its simulator. Then, the classes of MNIST's 10,000 test images are compared with those that
 a trained model gives them: that of `--agreement RUN`, or one that is trained for this. `--quick` compares 1,000 images.
 
-Reading: bytes that the two servers send each other, and those that the model's owner sends them beforehand, beside SPU
-0.9.5 with its semi-honest protocol SEMI2K. SPU's simulator draws shared randomness without sending it.
+Reading: SPU is version 0.9.5 with its semi-honest protocol SEMI2K; its simulator draws shared randomness without
+sending it.
 """
 
 from __future__ import annotations
@@ -132,8 +132,8 @@ def report(name: str, session: Session, function: Callable[[], Tensor], expected
     low, middle, high = quartiles(seconds)
     correct = float((found == expected).double().mean())
     figure(f"{name}: seconds", middle, unit="s", quartiles=[low, high], correct=correct)
-    megabytes(name, "servers", session.sent)
-    megabytes(name, "owner", session.dealt)
+    megabytes(name, "bytes between the two servers", session.sent)
+    megabytes(name, "bytes from the model's owner, beforehand", session.dealt)
     rounds = {"table": "work", "row": NAMES[name], "column": "rounds", "text": str(session.rounds)}
     figure(f"{name}: rounds of communication", session.rounds, **rounds)
     return middle
@@ -187,7 +187,7 @@ def compare_with_spu(python: str, seconds: dict[str, float], sent: dict[str, int
         figure(f"{name}, seconds over SPU's", ratio, target=3, at_least=False, spu=peer["seconds"])
         ratio = sent[name] / (2 * int(count))
         figure(f"{name}, bytes over SPU's", ratio, target=3, at_least=False, messages=int(messages))
-        megabytes(name, "SPU", 2 * int(count))
+        megabytes(name, "bytes of SPU", 2 * int(count))
 
 
 def trained(run: Path, steps: int) -> Path:
@@ -218,7 +218,7 @@ def agreement(run: Path, images: int) -> None:
     first, second = outputs[differs].topk(2).values.T
     gaps = (first - second).tolist()
     same = len(x) - int(differs.sum())
-    place = {"table": "test images", "row": "MNIST, `2nn`", "column": "same class as the model gives"}
+    place = {"table": "test images", "row": "MNIST, `2nn`", "column": "predictions equal to the plain model's"}
     text = f"{same:,} of {len(x):,}"
     figure("agreement with the model", same / len(x), target=0.999, gaps=gaps, text=text, **place)
 

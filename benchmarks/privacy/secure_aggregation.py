@@ -1,12 +1,12 @@
-"""What does secure aggregation cost?
+"""CPU time and traffic of secure aggregation, compared with Flower's SecAgg+.
 
 One round of clients with a million parameters, in memory and on one thread: everything that a protocol computes, but
 neither training, quantisation nor a network. `--flower PYTHON`, an interpreter that has flwr, adds Flower's SecAgg+
 with the same number of neighbours and the same threshold; contenders alternate, each round in a process of its own.
 `--quick` has 20 clients of 100,000 parameters, and one round.
 
-Reading: CPU time of a round with a million parameters, and the bytes that clients send, over those of plain updates.
-SecAgg+ has the neighbours and threshold of `pairwise`; `key_holders` needs 4 of 5 holders.
+Reading: one round with a million parameters. Bytes are the clients' uploads relative to plain updates. SecAgg+ uses the
+neighbours and threshold of `pairwise`; `key_holders` needs 4 of 5 key holders.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What does a private prediction cost without helper servers?
+"""Cost of private prediction with two parties and with helper servers.
 
 MNIST's `2nn` (784, 200, 200, 10) is trained for 1,000 steps, and classifies the first 1,000 test images, and a single
 one, as `quorate predict --private` does with each protocol. `--quick` trains for 100 steps and classifies 10 images.
 
-Reading: all figures include the set-up. CPU seconds are those of all participants together, on one thread. Simulated
-seconds add links of 1 Gbit/s with a round trip of 0.2 ms. Bytes are those that all participants send.
+Reading: all figures include the set-up. CPU time is that of all participants together, on one thread. Simulated time
+adds links of 1 Gbit/s with a round trip of 0.2 ms. Bytes are those that all participants send.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def measure(final: final_model.Final, x: Tensor, protocol: str) -> None:
     same = int((found.classes == final_model.outputs(final, x).argmax(1)).sum())
     row = f"{protocol}, {count:,} image{'s' * (count > 1)}"
     has_targets = protocol == "two-party" and count > 1
-    column = "same class as the model gives"
+    column = "predictions equal to the plain model's"
     place = {"table": "MNIST, `2nn`", "row": row}
     text = f"{same:,} of {count:,}"
     figure(f"{row}: {column}", same / count, 1.0 if has_targets else None, column=column, text=text, **place)

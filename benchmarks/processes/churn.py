@@ -1,4 +1,4 @@
-"""How long does training stop when workers are lost or join?
+"""Pause in training when a worker fails or joins.
 
 Four real workers train a digits model, elastically, while every few seconds one is killed with SIGKILL, cut off from
 the network without a FIN (with `--netlab COMMAND`, root; halted with SIGSTOP without), or another one joins with a
@@ -7,7 +7,7 @@ parameters of its own, how often each sample was used; the count is compared wit
 memberships say. The loss is compared with undisturbed runs on as many samples, and the stall with torchrun's restarts
 of the same recipe under kills, which `--quick` leaves out.
 
-Reading: 0.8 s of a stall are the time after which a silent worker counts as lost. After a restart, torchrun also
+Reading: 0.8 s of a pause is the timeout after which a silent worker counts as failed. After a restart, torchrun also
 repeats the steps since the last checkpoint.
 """
 
@@ -263,7 +263,7 @@ def main() -> None:
         ratios.append([result["loss"] / each for each in told])
         shutil.rmtree(folder)
     what = {each: events.count(each) for each in ("kill", "cut", "join")}
-    place = {"table": "four workers", "column": "seconds without a step"}
+    place = {"table": "four workers", "column": "pause, seconds"}
     figure("elastic runs lost", lost, 0, at_least=False, runs=options.runs, disturbed=what)
     if stalls:
         low, middle, high = quartiles(stalls)

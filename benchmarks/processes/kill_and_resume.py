@@ -1,4 +1,4 @@
-"""Does a killed run end with the same result after it is resumed?
+"""Reproducibility of runs that are killed and resumed.
 
 Runs a recipe (local SGD, Adam) once undisturbed; then, 20 times each on the simulator and on two real processes, starts
 it, kills it with SIGKILL at a random moment - every fourth while it starts, the others between two checkpoints, or
@@ -102,7 +102,7 @@ def main() -> None:
                 checkpoints=moments,
                 table="engine",
                 row=name,
-                column="runs that end equal, bit for bit",
+                column="resumed runs whose parameters are bitwise those of an uninterrupted run",
                 text=f"{equal} of {kills}",
             )
         finally:

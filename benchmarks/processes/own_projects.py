@@ -1,8 +1,10 @@
-"""What does it cost to run an existing PyTorch project through Quorate?
+"""Speed of an existing PyTorch project when it runs through Quorate.
 
 The project has batch normalisation, clipping and a DataLoader (`examples/projects/images.py`). On two processes, its
 loop exchanges gradients by torch's DDP, by `Overlap` and by `quorate.distributed`; on one, a recipe is compared with
 the plain script. Ratios of steps per second are medians of alternating measurements.
+
+Reading: each figure is a ratio of steps per second; above 1, Quorate is faster.
 """
 
 from __future__ import annotations
@@ -131,9 +133,12 @@ def main() -> None:
         return
     rounds, steps = (5, 20) if options.quick else (11, 60)
     (found,) = labs.run(__file__, [rounds, steps], size=2)
-    rows = {"overlap": "`Overlap` over DDP, 2 processes", "distributed": "`quorate.distributed` over DDP, 2 processes"}
+    rows = {
+        "overlap": "`Overlap` relative to DDP, 2 processes",
+        "distributed": "`quorate.distributed` relative to DDP, 2 processes",
+    }
     report(found, rows)
-    report(on_one_worker(rounds, steps), {"recipe": "a recipe over the plain script, 1 process"})
+    report(on_one_worker(rounds, steps), {"recipe": "a recipe relative to the plain script, 1 process"})
 
 
 if __name__ == "__main__":

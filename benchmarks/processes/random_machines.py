@@ -1,4 +1,4 @@
-"""Does an elastic run survive whatever happens to its machines?
+"""Survival of elastic runs under random machine failures.
 
 Four machines, each a network namespace, train a digits model elastically; two of them can never reach each other. Again
 and again one of these happens, at random: a worker is killed, or frozen for some seconds; a worker joins; a link is cut
@@ -10,6 +10,8 @@ records (`counting.py`). No event may stop training for longer than `timeout` in
 
 Needs root and a command that lays out network namespaces and can cut single links: `--netlab COMMAND`, or the
 environment variable NETLAB. An event takes 1.5 seconds or the pause that it causes, a restart some more.
+
+Reading: no run should be lost, and the model of every run should be exportable.
 """
 
 from __future__ import annotations
@@ -295,8 +297,7 @@ def main() -> None:
     seconds = [each for kind, each in waited if kind != "restart"]
     low, middle, high = quartiles(seconds)
     by_kind = {kind: round(max((each for name, each in waited if name == kind), default=0.0), 1) for kind in kinds}
-    pause = {"table": table, "row": "longest time without a step", "unit": "s"}
-    figure("longest time without a step, seconds", max(seconds), TIMEOUT, at_least=False, longest=by_kind, **pause)
+    figure("longest time without a step, seconds", max(seconds), TIMEOUT, at_least=False, longest=by_kind)
     figure("median time without a step, seconds", middle, quartiles=[low, high])
 
 

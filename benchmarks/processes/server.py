@@ -1,4 +1,4 @@
-"""How efficient are parameter servers on real processes?
+"""Overhead and scaling of parameter servers on real processes.
 
 - A worker pushes 4 MB to a server and pulls 4 MB, over the connection that `parameter_server` uses: how does the median
   round trip, and the worker's CPU time, compare with bare gloo sending the same bytes? Blocks of both alternate.
@@ -7,7 +7,8 @@
 - A batch touches 10,000 rows of 17 numbers of a table: how many bytes travel for each byte of rows, up and down, and
   does a step on a table of 2**30 rows take longer than on one of 2**20?
 
-Reading: a step on a huge table sends, and takes time for, only the rows that its batch touches.
+Reading: a step on a huge embedding table sends only the rows that its batch touches, and its time does not depend on
+the size of the table.
 """
 
 from __future__ import annotations
@@ -215,7 +216,10 @@ def measure(size: int, netlab: str | None, *words: object) -> Any:
 def report_trips(pairs: int, count: int) -> None:
     """Record what a round trip costs beside bare gloo."""
     got = measure(2, None, "trips", pairs, count)
-    rows = {"round trip, p50": "round trip of 4 MB, over gloo's", "CPU of the worker": "its CPU time, over gloo's"}
+    rows = {
+        "round trip, p50": "time to push and pull 4 MB / time of bare gloo",
+        "CPU of the worker": "CPU time to push and pull 4 MB / that of bare gloo",
+    }
     for place, (name, row) in enumerate(rows.items()):
         ratios = [ours[place] / theirs[place] for ours, theirs in zip(got["quorate"], got["gloo"], strict=True)]
         ms = {way: 1e3 * statistics.median(each[place] for each in got[way]) for way in got}
@@ -227,7 +231,7 @@ def report_trips(pairs: int, count: int) -> None:
 def report_dense(netlab: str, steps: int) -> None:
     """Record what a second server brings."""
     one, two = (float(measure(4 + servers, netlab, "dense", servers, steps)) for servers in (1, 2))
-    name, row = "2 servers over 1, four workers, 200 Mbit/s", "speed of two servers over one, 200 Mbit/s"
+    name, row = "2 servers over 1, four workers, 200 Mbit/s", "speed-up of two servers over one, 200 Mbit/s"
     figure(name, one / two, 1.7, seconds=[one, two], row=row, **TABLE)
 
 
@@ -241,10 +245,13 @@ def report_sparse(netlab: str | None, rounds: int, steps: int) -> None:
         wired = statistics.median(each["30"]["wire"] for each in got) / ideal
         figure("bytes on the wire over those of rows, up and down", wired, 1.2, at_least=False, ms=ms)
         return
-    name, row = "bytes of a step over those of rows, up and down", "bytes of a step, over those of touched rows"
+    name, row = (
+        "bytes of a step over those of rows, up and down",
+        "bytes sent per step / bytes of the table rows that the step uses",
+    )
     figure(name, got[0]["30"]["bytes"] / ideal, 1.2, at_least=False, touched=rows, row=row, **TABLE)
     low, middle, high = quartiles([each["30"]["seconds"] / each["20"]["seconds"] for each in got])
-    name, row = "seconds of a step, table of 2**30 over 2**20", "time of a step, 2^30 rows over 2^20"
+    name, row = "seconds of a step, table of 2**30 over 2**20", "step time with 2^30 table rows / with 2^20 rows"
     figure(name, middle, 1.1, at_least=False, quartiles=[low, high], ms=ms, row=row, **TABLE)
 
 

@@ -1,4 +1,4 @@
-"""Does bounded staleness help against slow workers?
+"""Bounded staleness with one worker that is always four times as slow.
 
 Four workers and a server train a classifier of digits. Either one worker is always four times as slow, or every worker
 is slow at times (the seconds of each computation are exponentially distributed). The parameter server lets them drift
@@ -7,8 +7,9 @@ that time that the workers that are not always slow waited; on the simulator's c
 computing is a pause of the same length so that the cores do not matter. Repeats on real processes go through all s in
 turn. `--quick` compares s = 0 with s = inf.
 
-Reading: a bound can't help against a worker that is always slow: the others are s steps ahead, and then wait for it
-again.
+Reading: s is the number of steps by which workers may drift apart. Each cell gives the time to a test loss of 0.35, and
+the percentage of that time that the fast workers wait. A finite bound does not help against a worker that is always
+slow: the others get s steps ahead and then wait for it again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How soon do audits detect malicious clients?
+"""How soon spot checks by recomputation detect malicious clients.
 
 20 clients with 300 digits of MNIST each train the 2NN, 10 of them a round. Four are malicious, each in another way:
 `fewer_steps`, `replay`, `gaussian` of a plausible length, and `label_flip`. The server recomputes M = 2 of the 10
@@ -8,8 +8,8 @@ Detection is measured in runs that compare bits, and end when all four are exclu
 rounds, with a tolerance of 0.01, beside runs without malicious clients and without audits. `--quick` has fewer seeds
 and rounds.
 
-Reading: the malicious clients harm the mean of ten replies little. Audits exclude them, but don't undo their earlier
-replies.
+Reading: the server recomputes a random 20 % of the replies. The malicious clients harm the mean of ten replies little.
+Audits exclude them, but do not undo their earlier replies.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ def accuracy(task: Task, seeds: int, audits: float, rounds: int) -> int:
             ends[name].append(found.accuracy)
             if audited:
                 shares.append(found.audited / sum(map(len, found.replies.values())))
-    pair("gradients of audits over those of clients", statistics.mean(shares), audits / COHORT)
+    pair("gradients computed by audits / by clients", statistics.mean(shares), audits / COHORT)
     for name, values in ends.items():
         place = {"table": f"{rounds} rounds", "row": name, "column": "accuracy"}
         figure(f"accuracy, {name}", statistics.mean(values), least=min(values), most=max(values), **place)

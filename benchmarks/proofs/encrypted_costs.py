@@ -1,12 +1,12 @@
-"""What do encrypted proofs cost, beside plain proofs and plain secure aggregation?
+"""CPU time and traffic of proofs on encrypted data, compared with plain proofs and secure aggregation.
 
 One client's round of logistic regression on a generated table of 30 columns, with one step on all rows, in memory and
 on one thread. In a plain proof, the server has the client's rows, and recomputes its reply (`audits`). Secure
 aggregation (`key_holders`) has ten clients, and its costs are divided among them. Two more rows have local steps and a
 hidden layer. The contenders alternate; times are medians of 5 rounds. `--quick` has a tenth of the rows, and one round.
 
-Reading: CPU time and bytes for each client and round. The verifier's time is that of a check and of its share of the
-sum; the key holder's bytes are those that it receives and sends. Rows are sent once, before the first round.
+Reading: per client and round. The verifier's time covers one check and its share of the sum; the key holder's traffic
+is what it receives and sends. A client's data rows are uploaded once, before the first round.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Costs(NamedTuple):
     rows: float | None
 
 
-TITLES = ("client", "verifier", "key holder", "upload", "key holder's traffic", "rows, once")
+TITLES = ("client", "verifier", "key holder", "upload", "key holder's traffic", "data upload, once")
 
 
 def measure(function: Callable[[], T]) -> tuple[T, float]:

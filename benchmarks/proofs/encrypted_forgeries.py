@@ -1,10 +1,11 @@
-"""Which forgeries do encrypted proofs find, and do honest clients pass?
+"""Forgeries that proofs on encrypted data detect.
 
 A client has a tenth of the breast cancer table, and trains a logistic regression for three steps of 16 rows. Each check
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: The share of checks that fail. A forgery of 1 % is hardest to find in late rounds, whose updates are short.
+Reading: an honest client should fail no check, and a forgery all. A shift of 1 % is hardest to detect in late rounds,
+whose updates are small.
 """
 
 from __future__ import annotations

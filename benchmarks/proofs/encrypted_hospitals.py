@@ -1,12 +1,12 @@
-"""Do encrypted proofs work in a real federation of four hospitals, and what do they cost there?
+"""Proofs on encrypted data in a real federation of four hospitals.
 
 The four tables of the UCI Heart Disease data (Janosi, Steinbrunn, Pfisterer and Detrano; `heart/` in the folder of data
 sets) stay with four processes, which connect to a server without data over TLS on one machine. They train a logistic
 regression on the first ten columns for 12 rounds, in batches of 32, and hold out a fifth of their rows. The commands
 are those of the manual. `--quick` has 2 rounds.
 
-Reading: The same recipe with plain updates, with masks, and with encrypted proofs. The accuracy is the mean over the
-hospitals' held-out rows. Times include the start of the processes and their agreement on the columns.
+Reading: the same recipe with plain updates, with secure aggregation, and with encrypted proofs. Accuracy is the mean
+over the hospitals' held-out rows. Times include starting the processes and agreeing on the columns.
 """
 
 from __future__ import annotations

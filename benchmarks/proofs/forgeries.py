@@ -1,4 +1,4 @@
-"""Which forged proofs of training are accepted?
+"""Forged proofs of training: verdicts of Quorate and of the original proof of learning.
 
 Forgeries of a residual network of 0.27 million parameters on CIFAR-10, with a checkpoint every 32 steps and valid
 commitments. Quorate recomputes random segments until one is wrong. The original method (Jia et al. 2021,
@@ -288,7 +288,14 @@ def main() -> None:
         place = {"table": "honest proofs", "column": "accepted", "unit": "%"}
         runs = 2 if options.quick else options.runs
         share = 100 * honest(data, runs, 2 * every, every) / runs
-        figure("honest proofs accepted, bit by bit", share, 100, runs=runs, row="with as many threads", **place)
+        figure(
+            "honest proofs accepted, bit by bit",
+            share,
+            100,
+            runs=runs,
+            row="verified with the same number of threads",
+            **place,
+        )
         for length, parts in ((4, 2),) if options.quick else ((EVERY, 4), (4, 60)):
             found = between_threads(data, length, parts * length)
             share, row = 100 * found["accepted"] / found["parts"], f"1 against 2 threads, segments of {length} steps"

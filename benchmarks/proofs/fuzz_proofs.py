@@ -1,8 +1,10 @@
-"""Are all damaged files of proofs read or rejected with a clear message?
+"""Fuzzing the files of proofs.
 
 Every reader gets valid files with changes: bytes replaced, cut out, repeated or taken from another kind of file, and
 large numbers and lengths. Each file must be read, or rejected by a `DataError`. Counted are files, rejections, the
 memory that a reader takes, and other exceptions. `--quick` has 5,000 files for each reader.
+
+Reading: each damaged file must be read or rejected with a clear message; any other exception counts as a failure.
 """
 
 from __future__ import annotations
@@ -140,7 +142,9 @@ def main() -> None:
     place = {"table": "files of proofs", "row": f"{len(given)} kinds"}
     count = inputs * len(given)
     figure("damaged files", count, column="damaged files", **place)
-    figure("other exceptions than a clear rejection", crashed, 0, at_least=False, column="other exceptions", **place)
+    figure(
+        "other exceptions than a clear rejection", crashed, 0, at_least=False, column="unexpected exceptions", **place
+    )
 
 
 if __name__ == "__main__":

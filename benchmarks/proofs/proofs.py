@@ -1,4 +1,4 @@
-"""What does a proof of training cost, and how surely does it detect a forgery?
+"""Proof of training: work to verify, probability of detecting a forgery, and overhead of recording.
 
 `detection`: shares of the segments of a small training are forged. Challenges are drawn as `quorate proof verify` draws
 them, and those that contain a forged segment are counted. `dispute`: two workers disagree on one of 1,000 steps.
@@ -7,7 +7,8 @@ runs with and without a recording in turn.
 
 `--quick` has 300 segments, of which a tenth are forged, and loops of 64 steps.
 
-Reading: the original method (Jia et al. 2021) recomputes 51 % of a training of 780 segments.
+Reading: a segment is the steps between two checkpoints. The original proof of learning (Jia et al. 2021) recomputes 51
+% of a run of 780 segments.
 """
 
 from __future__ import annotations
@@ -75,8 +76,10 @@ def detection(draws: int, parts: int, shares: Sequence[float]) -> None:
         caught = sum(bool(found & set(draw_challenge(made.claim, m).parts)) for _ in range(draws)) / draws
         expected = 1 - (1 - share) ** m
         place = {"table": "segments", "row": f"{100 * share:g} % forged"}
-        figure(f"{100 * share:g} % forged: segments to recompute", m, text=str(m), column="to recompute", **place)
-        part, column = 100 * m / SEGMENTS, f"of a training of {SEGMENTS}"
+        figure(
+            f"{100 * share:g} % forged: segments to recompute", m, text=str(m), column="segments recomputed", **place
+        )
+        part, column = 100 * m / SEGMENTS, f"share of all {SEGMENTS}"
         figure(f"{100 * share:g} % forged: {column}", part, unit="%", column=column, original=100 * ORIGINAL, **place)
         cell = {"unit": "%", "column": "forgery detected"} | place
         figure(f"{100 * share:g} % forged: challenges that detect it", 100 * caught, draws=draws, **cell)
@@ -122,7 +125,7 @@ def recording(data: Data, repeats: int, steps: int) -> None:
             pairs.append((loop(data, length, None), loop(data, length, Path(folder) / str(number))))
         hashed = statistics.median(plain[2] for plain, _ in pairs[1:])
         place = {"table": "recording", "column": "measured"}
-        row = "hashing, of the training time"
+        row = "hashing, as a share of training time"
         figure(row, 100 * hashed, 0.1, at_least=False, unit="%", row=row, **place)
         for number, name in enumerate(("time", "CPU time")):
             spread = quartiles([100 * (recorded[number] / plain[number] - 1) for plain, recorded in pairs[1:]])
@@ -135,7 +138,7 @@ def recording(data: Data, repeats: int, steps: int) -> None:
         less = CheckpointStore(Path(folder) / "differences" / "checkpoints")
         count = len(whole.numbers)
         sizes = {"whole": whole.bytes // count, "differences": less.bytes // count}
-        row = "size of a checkpoint as a difference, over a full one"
+        row = "size of a delta checkpoint / size of a full one"
         figure(row, less.bytes / whole.bytes, row=row, **place, **sizes)
 
 

@@ -1,4 +1,4 @@
-"""Are honest proofs from another processor accepted, and how large a forgery passes with them?
+"""Proofs verified on another processor: acceptance of honest proofs, and the largest forgery that passes.
 
 The worker is a process without vector instructions and with MKL's portable code, so that it rounds otherwise than the
 verifier. All trainings use the digits, and all their segments are recomputed, with a calibrated tolerance. An outlier
@@ -9,7 +9,9 @@ backdoor is to classify each image whose edge is white as 0.
 
 `--quick` has two honest trainings and two forgers, of 40 steps.
 
-Reading: a backdoor needs pushes of some percent in most segments. Those that pass leave the honest model's rate.
+Reading: "outliers" are segments whose recomputed update differs more than rounding explains; distances are relative to
+the update. A forged proof adds a backdoor push of the given size, relative to the update. A working backdoor needs
+pushes of several percent in most segments; the forgeries that pass do not plant one.
 """
 
 from __future__ import annotations
@@ -161,7 +163,7 @@ def report(name: str, steps: int, folder: Path) -> None:
     if case.push or name == "MLP, SGD":
         model.load_state_dict(agreed.model_at(proof.state(count)))
         rate = 100 * float((model(mark(task.test.x[task.test.y != 0])).argmax(1) == 0).float().mean())
-        cells["backdoor works"] = rate, f"{rate:.0f} %"
+        cells["backdoor success rate"] = rate, f"{rate:.0f} %"
     if not case.push:
         found = {
             "median distance": statistics.median(distances),

@@ -1,4 +1,4 @@
-"""What does robust aggregation cost, in time and memory?
+"""Speed and memory of robust aggregation rules, compared with ByzFL.
 
 45 updates of a million parameters in float32, of which 5 are forged (ALIE, 1.5 standard deviations). ByzFL aggregates
 the same tensor, in a process of its own with as many threads; calls alternate. It is measured if `make bench-peers` has
@@ -11,7 +11,8 @@ its norms of a million numbers in float32 are off by 1e-5.
 
 `--large` adds n = 10, d = 10^8, which takes 15 GB of memory. `--quick` measures five rules.
 
-Reading: norm clipping is two lines of PyTorch, and ByzFL's writes into its input. SMEA and MDA compare all subsets.
+Reading: 45 updates of a million parameters. Norm clipping is two lines of PyTorch, and ByzFL's version overwrites its
+input. SMEA and MDA compare all subsets of the updates.
 """
 
 from __future__ import annotations
@@ -186,11 +187,11 @@ def report(name: str, first: dict[str, Any], seconds: dict[str, list[float]], fo
     if "extra" in first["ours"]:
         extra = first["ours"]["extra"] / 1e6
         figure(f"{name}: extra memory", extra, unit="MB", column="extra memory", **place)
-    faster = "as fast as ByzFL"
+    faster = "speed-up over ByzFL"
     if "byzfl" not in seconds:
         if "byzfl" in first:
             figure(
-                f"{name}: times as fast as ByzFL", None, text=first["byzfl"]["error"], column=faster, **place, **more
+                f"{name}: times speed-up over ByzFL", None, text=first["byzfl"]["error"], column=faster, **place, **more
             )
         return []
     more |= {
@@ -208,7 +209,7 @@ def report(name: str, first: dict[str, Any], seconds: dict[str, list[float]], fo
     low, ratio, high = quartiles([b / a for a, b in zip(seconds["ours"], seconds["byzfl"], strict=True)])
     robust = name not in NOT_ROBUST
     cell = {"unit": "x", "column": faster, "quartiles": [low, high]} | place
-    figure(f"{name}: times as fast as ByzFL", ratio, 2.0 if robust else None, **cell, **more)
+    figure(f"{name}: times speed-up over ByzFL", ratio, 2.0 if robust else None, **cell, **more)
     megabytes = first["byzfl"]["extra"] / 1e6
     figure(f"{name}: ByzFL's extra memory", megabytes, unit="MB", column="ByzFL's extra memory", **place)
     if robust:
@@ -261,7 +262,7 @@ def main() -> None:
         if ratios:
             place = {"table": "aggregation rule", "row": f"geometric mean of {len(ratios)} rules"}
             mean = statistics.geometric_mean(ratios)
-            figure("geometric mean of times as fast", mean, 4.0, unit="x", column="as fast as ByzFL", **place)
+            figure("geometric mean of times as fast", mean, 4.0, unit="x", column="speed-up over ByzFL", **place)
         if options.large:
             large(options, Path(folder))
 

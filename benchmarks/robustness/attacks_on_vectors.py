@@ -1,4 +1,4 @@
-"""Which aggregation rule withstands which attack?
+"""Test accuracy of each aggregation rule under each attack.
 
 `--steps`: softmax regression on scikit-learn's digits, 20 workers of which 4 are Byzantine, gradients on all of their
 images. Labels are by Dirichlet(0.3); with `--iid`, data are IID. Measured is the test accuracy, and for the backdoor
@@ -10,8 +10,9 @@ much of each worker's own. Measured is the distance of the aggregate from the ho
 Byzantine workers know all honest updates, and the rule. All rules and attacks are stored, some of them shown. `--quick`
 trains for 40 steps under some attacks.
 
-Reading: heterogeneous data cost a robust rule accuracy even without an attack. With IID data, robust rules lose little
-to any attack.
+Reading: rows are attacks, columns aggregation rules; NNM is nearest-neighbour mixing. The workers' data are
+heterogeneous, which costs a robust rule accuracy even without an attack. With IID data, robust rules lose little to any
+attack.
 """
 
 from __future__ import annotations

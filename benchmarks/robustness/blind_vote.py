@@ -1,11 +1,11 @@
-"""What does a blind vote cost beside a plain vote and plain averaging?
+"""Traffic and CPU time per step of a vote on masked updates, compared with a plain vote and averaging.
 
 15 workers and a network of a million parameters, s = 1, no attack. Bytes are those of a simulated step. The CPU time is
 that of all functions that a rank calls in a step, without gradients and transport, each the fastest of ten calls on one
 thread. `--quick` has a tenth of the parameters.
 
-Reading: the server of a blind vote adds updates that it can't read. Under both votes, each worker computes three
-gradients.
+Reading: the server of `blind_vote` sums updates that it cannot read. Under both votes, each worker computes three
+gradients, whose time is not included.
 """
 
 from __future__ import annotations
@@ -116,13 +116,20 @@ def main() -> None:
         place = {"table": f"{workers} workers, {d:,} parameters", "row": name}
         megabytes = [sum(each[:workers]) / workers / 1e6 for each in (sent, received)]
         figure(f"{name}: a worker sends", megabytes[0], unit="MB", column="a worker sends", **place)
-        figure(f"{name}: a worker receives", megabytes[1], unit="MB", column="receives", **place)
+        figure(f"{name}: a worker receives", megabytes[1], unit="MB", column="a worker receives", **place)
         parts = milliseconds(costs[name][0])
-        figure(f"{name}: CPU time of a worker", sum(parts.values()), unit="ms", column="CPU time", parts=parts, **place)
+        figure(
+            f"{name}: CPU time of a worker",
+            sum(parts.values()),
+            unit="ms",
+            column="a worker's CPU time",
+            parts=parts,
+            **place,
+        )
         if size > workers:
             figure(f"{name}: the server receives", received[-1] / 1e6, unit="MB", column="the server receives", **place)
             parts = milliseconds(costs[name][1])
-            column = "its CPU time"
+            column = "the server's CPU time"
             figure(
                 f"{name}: CPU time of the server", sum(parts.values()), unit="ms", column=column, parts=parts, **place
             )

@@ -1,4 +1,4 @@
-"""What does each defence against Byzantine workers cost, and what does it save?
+"""Accuracy and cost of each defence against Byzantine workers.
 
 15 workers, two of them Byzantine, train a network of 51,000 parameters for 100 steps on 20,000 images of MNIST. Each
 has other digits (Dirichlet 0.3), and all weigh alike. The attackers know the rule and all honest updates. Each defence
@@ -14,12 +14,12 @@ under any attack (`draco_same.py`), and are run without one. Checks and audits h
 run under `FIXED_ATTACKS`. `--only` chooses defences, and `--quick` has the digits data set, 60 steps, one seed, two
 attacks and three defences. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
 
-Reading: 2 of 15 workers attack, and workers have different classes. Accuracies are means of three seeds, with the
-lowest and highest in brackets. The strongest attack is the most harmful one of nine for that rule (of three for checks
-and audits); `best_ipm` and `best_alie` search their strength against the rule in every step. Other attacks may do more
-harm, such as one that is made for `fltrust`. "Root data" gives the trusted worker 100 random samples of all classes, as
-in FLTrust's paper. Time is simulated, plus the measured CPU time of aggregation, which other work on the machine
-inflates. `audited_local_sgd` synchronises every eighth step only.
+Reading: 2 of 15 workers attack, and workers have different classes. Bytes and gradients are relative to plain
+averaging. Accuracies are means of three seeds, with the lowest and highest in brackets. The strongest attack is the
+most harmful of nine for that rule (of three for checks and audits); `best_ipm` and `best_alie` search for the most
+harmful strength in every step. Other attacks may do more harm, such as one designed for `fltrust`. "Root data" gives
+the trusted worker 100 random samples of all classes, as in the FLTrust paper. `audited_local_sgd` synchronises only
+every eighth step.
 """
 
 from __future__ import annotations
@@ -229,7 +229,8 @@ def main() -> None:
         plain = plain or costs
         for column, value in costs.items():
             title = f"{defence.name}: {column} over plain averaging"
-            figure(title, value / plain[column], unit="x", column=column, **cell)
+            place = {} if column == "time" else {"column": column, **cell}  # the page shows no timing of this long run
+            figure(title, value / plain[column], unit="x", **place)
     for row, defence in FLTRUST.items() if NAMED["fltrust"] in defences else ():
         for column, each in {"trusted worker has few classes": defence, "root data": with_root_data(defence)}.items():
             cell = {"table": "`fltrust` without an attack", "row": row, "column": column}
@@ -267,7 +268,7 @@ def record_strongest_attack(defence: Defence, seeds: Sequence[int], options: arg
     cell: dict[str, Any] = {"table": "defence", "row": defence.name}
     title = f"{defence.name}: accuracy under the strongest attack"
     if defence.exact:
-        figure(title, None, text="the same under any", column="under the strongest attack", **cell)
+        figure(title, None, text="unchanged under any attack", column="under the strongest attack", **cell)
         return
     attacks = FIXED_ATTACKS[::2] if options.quick else FIXED_ATTACKS if defence.replicated else ATTACKS
     first = {attack: train(defence, attack, seeds[:1], options) for attack in attacks}

@@ -1,4 +1,4 @@
-"""Do redundancy codes find every Byzantine worker, and what do they cost the server?
+"""Redundancy codes (DRACO): detection of Byzantine workers, and decoding error.
 
 Codes: 45 workers of which s = 1, 3, 5 or 8 are Byzantine, under each of `ATTACKS` with several seeds. Counted are the
 runs in which all of them are found, and the honest workers that are accused; the error is that of the decoded mean,
@@ -8,7 +8,7 @@ The server's step, for a million parameters: a vote on all answers or on their h
 medians. `hdmedians`, which DRACO was compared with, is measured with `--hdmedians INTERPRETER`. `--quick` has fewer
 seeds and parameters.
 
-Reading: the vote on hashes uploads one update of each group. The cyclic code uploads complex numbers.
+Reading: the error is that of the decoded mean, relative to the true mean of all gradients.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def attacked(code: Code, n: int, d: int, attack: str, seed: int) -> tuple[Tensor
 
 
 def found(code: Code, n: int, d: int, attack: str, seeds: int) -> dict[str, Any]:
-    """Return how often all Byzantine workers were found, and honest ones accused, and how exact the mean was."""
+    """Return how often all Byzantine workers were found, and honest workers accused, and how exact the mean was."""
     complete, accused, refused, worst = 0, 0, 0, 0.0
     for seed in range(seeds):
         gradients, answers, byzantine = attacked(code, n, d, attack, seed)
@@ -122,7 +122,7 @@ def accuracy(seeds: int, d: int, byzantine: Sequence[int]) -> list[dict[str, Any
         column = "runs with all Byzantine workers found"
         figure(f"{name}: share of runs with all found", 100 * share, 100, unit="%", column=column, **place)
         accused = sum(each["accused"] for each in mine)
-        figure(f"{name}: honest workers accused", accused, 0, at_least=False, column="honest ones accused", **place)
+        figure(f"{name}: honest workers accused", accused, 0, at_least=False, column="honest workers accused", **place)
         worst = max(each["error"] for each in mine)
         figure(f"{name}: largest relative error", worst, 1e-5, at_least=False, column="largest error", **place)
     return rows
@@ -166,16 +166,13 @@ def costs(d: int, rounds: int, s: int, python: str | None) -> dict[str, list[flo
     sent = {VOTE: 4 * N * d, "`repetition`, vote on hashes": N // 3 * 4 * d + N * DIGEST_BYTES}
     sent |= {name: 8 * N * d for name in calls if name.startswith("`cyclic`")}
     for name, each in taken.items():
-        place = {"table": f"the server's step, {d:,} parameters", "row": name}
         low, middle, high = quartiles(each)
-        figure(
-            f"{name}: milliseconds", 1e3 * middle, unit="ms", column="time", quartiles=[1e3 * low, 1e3 * high], **place
-        )
+        figure(f"{name}: milliseconds", 1e3 * middle, unit="ms", quartiles=[1e3 * low, 1e3 * high])
         megabytes = sent.get(name, 4 * N * d) / 1e6
-        figure(f"{name}: upload of all workers", megabytes, unit="MB", column="upload", **place)
+        figure(f"{name}: upload of all workers", megabytes, unit="MB")
         if MEDIAN in taken and name != MEDIAN:
             ratio = statistics.median(b / a for a, b in zip(each, taken[MEDIAN], strict=True))
-            figure(f"{name}: times as fast as hdmedians", ratio, unit="x", column="as fast as hdmedians", **place)
+            figure(f"{name}: times as fast as hdmedians", ratio, unit="x")
     return taken
 
 

@@ -1,11 +1,11 @@
-"""Does training with a redundancy code give the parameters of a run without an attack?
+"""Parameters after training with a redundancy code under attack, compared with no attack.
 
 MNIST, the 2NN, 200 steps. Five of 15 simulated workers send -100 times their gradients: under `repetition`, one in each
 group of three, and under `cyclic` with s = 5. Then three of nine real processes do, under `repetition` with s = 1.
 `--quick` does 10 steps, with three processes.
 
-Reading: `repetition` is exact to the bit. Under `cyclic`, an attack changes the rounding, and the difference grows with
-the learning rate.
+Reading: rows give the code and the number of Byzantine workers. `repetition` is bitwise exact. Under `cyclic`, an
+attack changes the rounding, and the difference grows with the learning rate.
 """
 
 from __future__ import annotations

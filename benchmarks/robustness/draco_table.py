@@ -1,4 +1,4 @@
-"""How much faster is training under attack with a redundancy code?
+"""Speed-up of redundancy codes (DRACO) over the geometric median under attack.
 
 DRACO's comparison: MNIST, a fully connected network of a million parameters and LeNet, 45 workers, 720 samples a step.
 1, 3 or 5 workers, other ones in every step, send -100 in every entry, or -100 times their gradients. The time to 80,
@@ -12,8 +12,10 @@ gradients, and the geometric median was slower and layer by layer.
 
 `--minutes` ends it in time; cheap settings come first. `--quick` trains a smaller network to 80 %.
 
-Reading: times as fast as the geometric median. Gradients take longer to send than to aggregate here: `repetition` sends
-fewer bytes than the median, and `cyclic` twice as many.
+Reading: 45 workers; rows give the model, the number of Byzantine workers and what they send. The time is simulated,
+with measured CPU times of gradients, encoding and decoding. Here, gradients take longer to send than to aggregate:
+`repetition` sends fewer bytes than the median, `cyclic` with real numbers as many, and with complex numbers twice as
+many.
 """
 
 from __future__ import annotations
@@ -60,10 +62,12 @@ WORKERS, BATCH, RAND = 45, 16, Rand(428)
 MARKS = (0.80, 0.85, 0.88, 0.90)
 SHOWN = 0.88  # the highest that all rules reach
 MODELS = {"fc": "fully connected", "lenet": "LeNet", "2nn": "2NN"}
-ENTRIES = {"constant": "-100 in every entry", "reversed": "-100 times the gradient"}
+ENTRIES = {"constant": "sending -100 in every entry", "reversed": "sending -100 times the gradient"}
 ATTACKS = {"constant": Constant(-100.0), "reversed": ReversedGradient(100.0)}
 RULES: dict[str, Any] = {"multi_krum": multi_krum, "trimmed_mean": trimmed_mean, "median": median}
 GROUPS = {1: 1, 3: 4, 5: 7}  # Byzantine workers that a group of `repetition` withstands, for so many in all
+REAL = "cyclic with real numbers"
+COLUMNS = {"repetition": "`repetition`", "cyclic": "`cyclic`, complex numbers", REAL: "`cyclic`, real numbers"}
 PUBLISHED = {
     ("constant", 1): ((3.4, 2.7), (3.5, 2.8), (4.8, 3.9), (4.1, 3.1)),
     ("constant", 5): ((2.9, 2.2), (4.8, 3.7), (6.1, 4.7), (5.3, 3.8)),
@@ -169,10 +173,11 @@ def cases(bench: Bench, rules: list[str], attacks: list[str], counts: list[int])
         for name in attacks:
             adversary = Adversary(ATTACKS[name], RAND, f, resample_each_step=True, knowledge="own")
             times: dict[str, dict[float, float]] = {}
-            for code in (Repetition(GROUPS[f]), Cyclic(f)):
+            codes = {"repetition": Repetition(GROUPS[f]), "cyclic": Cyclic(f), REAL: Cyclic(f, numbers="real")}
+            for kind, code in codes.items():
                 of, sent, attacked = bench.step_of(coded_sgd, Exchange(adversary=adversary), code=code)
                 _, _, plain = bench.step_of(coded_sgd, Exchange(), code=code)
-                kind, extra = type(code).__name__.lower(), combining_seconds(code, bench.rows)
+                extra = combining_seconds(code, bench.rows)
                 apart, most = float((attacked - plain).abs().max()), 0.0 if kind == "repetition" else 1e-5
                 title = f"{bench.model}, {name}, {f} Byzantine, {kind}: largest difference from a run without attack"
                 figure(title, apart, most, at_least=False, step_s=of, combining_s=extra, bytes_a_step=sent)
@@ -195,17 +200,17 @@ def compared(bench: Bench, attack: str, f: int, times: dict[str, dict[float, flo
     published = PUBLISHED.get((attack, f)) if bench.model == "fc" else None
     for place, mark in enumerate(bench.accuracies):
         seconds = {name: each[mark] for name, each in times.items() if mark in each}
-        for column, kind in enumerate(("repetition", "cyclic")):
+        for column, kind in enumerate(COLUMNS):
             if kind not in seconds:
                 continue
             what = f"{kind} to {100 * mark:g} %, times as fast as the geometric median"
             title = f"{bench.model}, {attack}, {f} Byzantine: {what}"
             row = f"{MODELS[bench.model]}, {f} Byzantine, {ENTRIES[attack]}" if mark == shown else ""
-            cell = {"table": f"time to {100 * mark:g} %", "row": row}
+            cell = {"table": f"speed-up to an accuracy of {100 * mark:g} %", "row": row}
             ratio = seconds["geometric_median"] / seconds[kind] if "geometric_median" in seconds else None
             text = "" if ratio else "the median does not reach it"
-            figure(title, ratio, unit="x", text=text, column=f"`{kind}`", seconds=seconds, **cell)
-            if published:
+            figure(title, ratio, unit="x", text=text, column=COLUMNS[kind], seconds=seconds, **cell)
+            if published and kind != REAL:
                 there = published[place][column]
                 figure(f"{title}, as published", there, unit="x", column=f"{kind}, published", **cell)
 

@@ -1,4 +1,4 @@
-"""Does gossip withstand workers that send different updates to different neighbours?
+"""Gossip when attackers send different updates to different neighbours.
 
 20 simulated workers on a random regular graph of degree 6, the digits, 200 steps of `gossip`. Two workers send the mean
 of the honest updates plus some standard deviations to neighbours of even rank, and the mean minus that to the others.
@@ -6,7 +6,8 @@ Clipped gossip clips at the median distance between neighbours in a run without 
 honest workers' replicas stands their mean distance from their mean, over that from the initial parameters. `--quick`
 does 60 steps with fewer rules and attacks.
 
-Reading: the cells are the lowest test accuracy of an honest worker. Every robust rule keeps the workers together.
+Reading: each cell is the lowest test accuracy of any honest worker. Columns give the size of the attackers'
+perturbation, in standard deviations of the honest updates.
 """
 
 from __future__ import annotations

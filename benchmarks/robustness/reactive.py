@@ -1,10 +1,11 @@
-"""What does it cost to check gradients only where workers disagree?
+"""Cost of recomputing gradients only where workers disagree (`reactive_sgd`).
 
 15 simulated workers, the digits, 200 steps. Counted are the gradients that workers compute for each batch, and the
 bytes that they send, relative to plain SGD, whose gradients are summed on their way. Byzantine workers flip the sign of
 their gradients from the first step on. `--quick` does 60 steps with one of them.
 
-Reading: `reactive_sgd` sends each gradient to all workers. It suits gradients that take longer to compute than to send.
+Reading: gradients computed and bytes sent, relative to plain SGD; s is the number of Byzantine workers tolerated.
+`reactive_sgd` sends each gradient to all workers, so it suits gradients that take longer to compute than to send.
 """
 
 from __future__ import annotations

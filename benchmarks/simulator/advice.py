@@ -1,9 +1,12 @@
-"""Is the first choice of `quorate advise` the cheapest of all strategies?
+"""Cost of the strategy that `quorate advise` recommends, compared with the best one.
 
 For each cluster, every strategy that `advise` knows is simulated with three seeds, until each run has reached the
 target, or its mean time can't be the least any more. The figure is the time of the first choice over that of the best,
 beside the steps that were simulated for both. The clock is virtual, so the machine does not matter. `--quick` takes
 two clusters.
+
+Reading: all strategies are simulated on each cluster file of `clusters/`. 1.00x means that the recommended strategy is
+the cheapest.
 """
 
 from __future__ import annotations
@@ -74,13 +77,13 @@ def main() -> None:
             recipe = runs.load_recipe(Path("first_run"), None, None, Path(cluster))
             advice, chosen, best, least, steps = compared(recipe, options.target)
             figure(
-                f"time of the first choice over the best, {cluster}",
+                f"cost of the recommended strategy / cost of the best, {cluster}",
                 round(chosen / least, 3),
                 1.1,
                 at_least=False,
                 table="cluster",
                 row=cluster,
-                column="first choice over the best",
+                column="cost of the recommended strategy / cost of the best",
                 unit="x",
                 first_choice=advice.best.strategy.name,
                 seconds=round(chosen, 3),

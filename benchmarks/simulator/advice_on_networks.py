@@ -1,4 +1,4 @@
-"""Does a simulation with a measured cluster file put strategies into the order that they have on the real network?
+"""Step time of four strategies on a real network, and simulated from `quorate measure`.
 
 On each shaped network, `quorate measure` describes four ranks. Then each strategy trains the same model for real and in
 a simulation with that file. One seed gives one loss on both, so that only the seconds of a step are compared. Figures:
@@ -7,6 +7,9 @@ the error of the predicted seconds per step.
 
 Needs a tool that lays out network namespaces (`--netlab COMMAND`, run as root). The full run takes about 10 minutes,
 `--quick` (one network, two strategies) about 2.
+
+Reading: rows give bandwidth, latency, whether all links are equal, and the strategy. The simulation uses the cluster
+file that `quorate measure` wrote on that network.
 """
 
 from __future__ import annotations
@@ -129,7 +132,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="qadvice-") as folder:
             found = compare(name, strategies, steps, options.netlab, Path(folder))
         for strategy, (real, simulated) in found.items():
-            place = {"table": "ms a step", "row": f"{name}: `{strategy}`", "unit": "ms"}
+            place = {"table": "time per step", "row": f"{name}: `{strategy}`", "unit": "ms"}
             figure(f"{name}, {strategy}: real ms a step", real * 1e3, column="real", **place)
             figure(f"{name}, {strategy}: simulated ms a step", simulated * 1e3, column="simulated", **place)
         order += same_order(found)

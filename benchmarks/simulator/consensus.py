@@ -1,4 +1,4 @@
-"""Do simulated workers agree as fast as the spectral gap of their graph predicts?
+"""Convergence rate of simulated gossip, compared with the theory of the spectral gap.
 
 The real `gossip` program with 1,000 workers, learning rate 0, float64, every worker starting from a random vector of
 its own. Measured is the asymptotic rate, the slope of log(distance to the mean) between two late steps, against its
@@ -13,7 +13,9 @@ prediction, log(1 - gap).
 `--quick` treats all graphs like the ring, and has 200 workers on the complete one. The figures don't depend on the
 machine.
 
-Reading: the larger the spectral gap, the sooner all agree. The rest of the error is what other eigenvalues still add.
+Reading: the larger the spectral gap of a topology, the sooner all workers agree. The last column is the relative
+difference between the measured rate of agreement and the rate that the gap predicts; it is caused by the remaining
+eigenvalues.
 """
 
 from __future__ import annotations
@@ -118,7 +120,9 @@ def slope(name: str, topology: Topology, before: int, first: int, last: int) -> 
     gap = topology_spectrum.spectral_gap(topology, 1000)
     sent = sum(peer != 0 for peer, _ in topology(0, 1000, 0))
     place = {"table": "1,000 workers", "row": name}
-    figure(f"{name}: messages of a worker and step", sent, **place, column="messages a step", text=str(sent))
+    figure(
+        f"{name}: messages of a worker and step", sent, **place, column="messages per worker and step", text=str(sent)
+    )
     figure(f"{name}: spectral gap", gap, **place, column="spectral gap")
     off, steps = 100 * abs(rate / math.log1p(-gap) - 1), [before + first, before + last]
     more = {
@@ -126,9 +130,9 @@ def slope(name: str, topology: Topology, before: int, first: int, last: int) -> 
         "predicted": math.log1p(-gap),
         "steps": steps,
         "text": f"{off:.2g} %",
-        "column": "error of the rate",
+        "column": "deviation from the predicted rate",
     }
-    figure(f"{name}: relative error of the rate", off, 5, at_least=False, **place, **more)
+    figure(f"{name}: relative deviation from the predicted rate", off, 5, at_least=False, **place, **more)
 
 
 def exact(name: str, topology: Topology, size: int, steps: int) -> None:

@@ -1,4 +1,4 @@
-"""How accurate are the simulator's predicted times on real networks?
+"""Error of the simulator's predicted step time on real shaped networks.
 
 For each network, number of ranks and program, both train the same model: 101,000 parameters whose gradient is a pause
 of 10 ms, so that what is compared is the network and the engines, not this machine's cores. The figure is the error of
@@ -7,8 +7,8 @@ the rates and delays that the network was asked for, `transport = "gloo"`, and t
 took each worker before it talked to anybody; nothing else is fitted to the run. `--quick` takes 100 Mbit/s and equal
 links only.
 
-Reading: the simulator has no queues. This is probably why it is too optimistic where a server shares a link of 1 Mbit/s
-with its worker.
+Reading: a negative error means that the simulator predicts a shorter step than was measured. The simulator has no
+packet queues, which is probably why it is too optimistic where a server shares a link of 1 Mbit/s with its worker.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def compare(link: labs.Link, size: int, slow: bool, steps: int, netlab: str) -> 
             error,
             real=seconds,
             predicted=predicted,
-            table="predicted / real - 1",
+            table="error of the predicted step time",
             row=f"{link.label}, {links}",
             column=name,
             text=f"{100 * error:+.0f} %",

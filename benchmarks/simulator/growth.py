@@ -1,12 +1,12 @@
-"""Does anything take more than ten times as long for ten times the work?
+"""Scaling: how much longer a job takes at ten times its size.
 
 Each job is timed at one, three and ten times its usual size: workers, clients, parameters or rows. The figure is the
 time of the largest size over that of the smallest, each the median of a few runs; 10 is in proportion. A full run draws
-all of them in `docs/growth.png`.
+all of them in `docs/images/growth.png`.
 
-Reading: ![Time per unit of work, at one, three and ten times the size](growth.png) A level line grows like the
-job; one that falls has fixed costs. Clients of one round share the server's link, so that each transfer that begins or
-ends changes the rates of all others.
+Reading: a factor of 10 is linear scaling; a smaller one shows fixed costs. Clients of one round share the server's
+link, so each transfer that begins or ends changes the rates of all others. ![Time per unit of work, at one, three and
+ten times the size](../images/growth.png)
 """
 
 from __future__ import annotations
@@ -200,10 +200,10 @@ def main() -> None:
         for name, taken in {**together, **runs}.items()
     }
     for name, taken in found.items():
-        place = {"table": "ten times the", "row": name, "column": "times as long"}
+        place = {"table": "quantity that grows tenfold", "row": name, "column": "factor by which the time grows"}
         figure(f"ten times the {name}", taken[-1] / taken[0], MOST, at_least=False, seconds=taken, **place)
     if not options.quick:
-        draw(found, ROOT / "docs" / "growth.png")
+        draw(found, ROOT / "docs" / "images" / "growth.png")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What does simulating a worker cost?
+"""Time and memory that the simulator needs per worker.
 
 1. Microseconds per worker-step of the engine alone: a compute, an all-reduce of one number, an update and a commit,
    with functions that do nothing, at 1,000 and 10,000 workers.
@@ -9,8 +9,9 @@
    worker, one optimizer step for all.
 3. Peak memory of 10,000 workers with a model of about 10,000 parameters, synchronous SGD with momentum.
 
-Reading: gradients of 1,000 workers are computed at once. With one or two digits each, most of the time is the engine's
-events and memory traffic, not arithmetic. All on one thread.
+Reading: the first table times the engine without a model. The second gives the speed-up of computing the gradients of
+1,000 workers as one batch, over simulating them one by one and over a plain PyTorch loop. With one or two samples per
+worker, events and memory traffic take most of the time. All figures are on one thread.
 """
 
 from __future__ import annotations
@@ -126,7 +127,11 @@ def main() -> None:
 
     for workers, steps, target in ((1_000, 20, 40.0), (10_000, 3, 80.0)):
         low, middle, high = quartiles([engine_alone(workers, steps) for _ in range(repeats + 1)][1:])
-        place = {"table": "the engine alone", "row": f"a step of one of {workers:,} workers", "column": "measured"}
+        place = {
+            "table": "the engine alone",
+            "row": f"time per worker and step, with {workers:,} workers",
+            "column": "measured",
+        }
         name = f"us per worker-step, {workers} workers"
         figure(name, middle, target, at_least=False, quartiles=[low, high], unit="us", **place)
 
@@ -153,7 +158,7 @@ def main() -> None:
                 quartiles=[low, high],
                 us=us,
                 unit="x",
-                table="1,000 workers, times as fast as",
+                table="1,000 vectorised workers: speed-up over",
                 row=name,
                 column=peer,
             )

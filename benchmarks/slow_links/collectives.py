@@ -1,10 +1,10 @@
-"""Which all-reduce is fastest on real processes, and does `auto` choose it?
+"""All-reduce time of gloo and of Quorate's fastest algorithm.
 
 Four processes sum tensors of 4 B to 1 MB by gloo's own algorithm (`backend`) and by each of ours, in turn. All start at
 one instant of the machine's clock; a figure is the median over repeats of the time until the last has the sum.
 
-Reading: a cell holds the time of gloo's own algorithm, and that of the fastest of Quorate's. Gloo pays a link's latency
-twice for each hop, Quorate's algorithms once.
+Reading: four processes. Each cell gives the time of gloo's built-in all-reduce, then the name and time of Quorate's
+fastest algorithm. Gloo pays a link's latency twice per hop, Quorate's algorithms once.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def report(name: str, workers: int, size: int, seconds: dict[str, list[float]]) 
         taken["backend"][1] / taken[choice][1],
         ms={way: [round(1e3 * value, 3) for value in each] for way, each in taken.items()},
         predicted_ms={way: round(1e3 * on_gloo(way, workers, size, delay, rate), 3) for way in taken},
-        table="tensor",
+        table="tensor size",
         row=SIZES.get(size, f"{size} B"),
         column=labs.label(name),
         text=f"{1e3 * taken['backend'][1]:.3g} ms; {ours} {1e3 * taken[ours][1]:.3g} ms",

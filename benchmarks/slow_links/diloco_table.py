@@ -1,4 +1,4 @@
-"""How many bytes does a language model need to learn as much as with DDP?
+"""Language model loss and traffic with DiLoCo, compared with DDP.
 
 A GPT reads tiny Shakespeare, 64 characters a sequence. All ways read the same tokens. DDP averages float32 gradients in
 every step. DiLoCo synchronises after each period, with `bin_means` of 4 or 2 bits, or as SparseLoCo does: 2 bits for a
@@ -9,9 +9,9 @@ test sequences.
 First, a model of a million parameters on 4 simulated workers for 1,500 steps, then on 2 processes for 1,000, with each
 of `--seeds`. Then other settings, on one of a tenth of that.
 
-Reading: by how much the loss is larger than that of DDP with the same optimizer, and DDP's bytes over those sent. The
-longer the training, the nearer both come. Where no other is named, all ways have the same learning rate. Local steps
-gain by a larger one: on the small model 2 %, and DDP 0.3 %.
+Reading: "traffic reduction" is the bytes of DDP divided by the bytes sent. The loss is compared with DDP under the same
+optimizer and, unless stated, the same learning rate. Longer runs come closer to DDP. Local steps profit from a larger
+learning rate. "2 bits of 1/64" sends 1/64 of the entries with 2 bits each.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ def show(job: Job, results: dict[Job, tuple[float, int]]) -> None:
     if way != way.plain:
         best, most = results[job._replace(way=way.plain)]
         worst, least = (1.02, 100) if large else (None, None)
-        over, fewer = "loss over DDP's", "DDP's bytes over those sent"
+        over, fewer = "loss increase over DDP", "traffic reduction (factor)"
         more = f"{100 * (loss / best - 1):+.1f} %"
         figure(f"{name}: {over}", loss / best, worst, at_least=False, **shown, column=over, text=more)
         if way.period:

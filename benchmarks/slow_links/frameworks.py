@@ -1,4 +1,4 @@
-"""How much sooner do Lightning and transformers' Trainer reach a loss with Quorate than with their own DDP?
+"""Lightning and the transformers Trainer with Quorate, compared with their own DDP.
 
 Two processes. Lightning trains an MLP on MNIST (102,000 parameters, batches of 32 for each worker) to a validation loss
 of 0.165. Trainer trains a one-block Llama on Shakespeare's characters (230,000 parameters, 4 x 32 tokens) to 2.38.
@@ -9,8 +9,8 @@ validations. The ways alternate in one launch; a figure is the median of the rat
 
 On loopback, the figure is steps/s over DDP's, without validation and without the first 10 steps.
 
-Reading: the models are small, so that a step computes for a few milliseconds, and DDP waits for the link most of the
-time. The gain shrinks with the time that a step computes for each parameter.
+Reading: two processes; above 1, Quorate is faster. The models are small, so DDP waits for the link most of the time.
+The gain shrinks as a step computes longer per parameter.
 """
 
 from __future__ import annotations
@@ -209,7 +209,7 @@ def report_rates(framework: str, runs: dict[str, Sequence[Any]], **_: Any) -> No
             0.98,
             quartiles=[low, high],
             steps_per_s={name: quartiles([each["rate"] for each in runs[name]])[1] for name in (way, "DDP")},
-            table="steps/s over DDP's, on loopback",
+            table="steps/s relative to DDP, on loopback",
             row=way,
             column=framework,
         )
@@ -230,7 +230,9 @@ def report_times(link: str, goal: float | None, framework: str, target: float, r
         if way != "DDP":
             ratios = [b["seconds"] / a["seconds"] for a, b in zip(own, runs["DDP"], strict=True)]
             name = f"times sooner than ddp: {framework}, {way}, {link}"
-            figure(name, quartiles(ratios)[1] if reached else None, goal, table="times sooner than DDP", **place)
+            figure(
+                name, quartiles(ratios)[1] if reached else None, goal, table="speed-up over DDP to that loss", **place
+            )
 
 
 def main() -> None:

@@ -1,11 +1,12 @@
-"""How much CPU time does compression add to a training step?
+"""CPU time that gradient compression adds to a training step.
 
 Two real ranks on loopback, one thread each, train an MLP of 7,912,458 parameters on noise, batches of 32, SGD with
 momentum. All ways take blocks of steps in turn; a block's CPU time is that of all the process's threads. What a way
 adds is its CPU time less that of the loop that exchanges gradients uncompressed by all-reduce (`dense`), over the
 latter, in the same round. `--profile CODEC` shows where the time of one way goes instead.
 
-Reading: naive top-k is `torch.topk` of the whole gradient, a mask over all entries, and an all-reduce of all of them.
+Reading: percentages are relative to the CPU time of a step without compression. Naive top-k is `torch.topk` on the
+whole gradient, a dense mask, and a dense all-reduce.
 """
 
 from __future__ import annotations

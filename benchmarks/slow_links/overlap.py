@@ -1,11 +1,11 @@
-"""Is exchanging gradients through Quorate as fast as torch's DDP?
+"""Speed of uncompressed gradient averaging (`Overlap`), compared with PyTorch DDP.
 
 Two processes train the same model on the same batches, by `Overlap` and by DDP in turn, in blocks of steps; a block of
 each makes a pair, whose order alternates. The figure is the median over pairs of (steps/s of Overlap) / (steps/s of
 DDP). On loopback and, where one can be laid out, on a network of 1 Gbit/s and 0.1 ms.
 
-Reading: both ways end with the same parameters, bit for bit. On loopback, `Overlap` adds up the gradients through
-shared memory, and DDP sends them by gloo.
+Reading: two processes; above 1, Quorate is faster. Both end with bitwise equal parameters. On loopback, `Overlap` sums
+gradients through shared memory, while DDP uses gloo.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def main() -> None:
                 quartiles=[low, high],
                 pairs=len(ratios),
                 steps_per_s={way: quartiles(each)[1] for way, each in rates.items()},
-                table="steps/s over DDP's",
+                table="steps/s relative to DDP",
                 row=ROWS[told["model"]],
                 column=labs.label(name),
             )

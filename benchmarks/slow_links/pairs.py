@@ -1,4 +1,4 @@
-"""Is a second machine always worth it? The time to a fixed loss, with 20 pairs of machines.
+"""Training speed on two unequal machines, compared with the faster machine alone.
 
 A small convolutional network learns MNIST (QUORATE_DATA names the folder) with batches of 128 samples, and Adam. The
 second machine is 1 to 4 times as slow as the first, links have 10 Mbit/s to 1 Gbit/s. Compared are the program `auto`,
@@ -13,9 +13,10 @@ that a quarter of a batch fits into its memory. Needs root. On a machine that do
 about 15 minutes, `--only auto` about 8, and `--quick` (one pair, few steps) less than one. `--slower` and `--mbit`
 choose pairs. `--simulate` runs `auto` on the simulator's clock instead, which does not depend on this machine.
 
-Reading: `auto` is timed from its first measurement on, which takes up to 5 % of these runs of about 20 seconds. Each
-number is one run, and varies by about 15 % with the speed of the machine. At 1:4, that is as much as the second machine
-can add, and `auto` is not faster than the first one alone.
+Reading: each cell is the speed to a fixed loss, relative to the first machine alone; above 1, the second machine helps.
+"1:2" means that the second machine takes twice as long per sample. "Ideal" adds the speeds of both machines. `auto` is
+timed from its first measurement on. Each cell is a single run of about 20 seconds and varies by about 15 %, which at
+1:4 is as much as the second machine can add.
 """
 
 from __future__ import annotations
@@ -325,7 +326,10 @@ def main() -> None:
         shared_task, table = task(), "simulated speeds and link"
         printed = [line for number in numbers for line in simulate_pair(number, steps + 4 * EVERY, level, shared_task)]
     else:
-        printed, table = run_pairs(numbers, steps + 4 * EVERY, level, only_auto, netlab), "speeds and link"
+        printed, table = (
+            run_pairs(numbers, steps + 4 * EVERY, level, only_auto, netlab),
+            "speed relative to one machine; rows: machine speeds and link",
+        )
     shares, speedups = [], []
     for number in numbers:
         (slower, name), lines = PAIRS[number], [line for line in printed if line["pair"] == number]
@@ -346,9 +350,11 @@ def main() -> None:
             if way == "auto":
                 speedups.append(speedup or 0.0)
                 shares.append(speedups[-1] / best)
-        figure(f"{row}, both speeds added", best, table=table, row=row, column="both added")
+        figure(f"{row}, both speeds added", best, table=table, row=row, column="ideal")
     low, middle, high = quartiles(shares)
-    figure("share of both speeds added that `auto` reaches", middle, 0.9, quartiles=[low, high], least=min(shares))
+    place = {"unit": "%", "table": f"all {len(shares)} pairs", "row": "speed of `auto` as a share of the ideal, median"}
+    spread = {"quartiles": [round(100 * low), round(100 * high)], "least": 100 * min(shares)}
+    figure("share of both speeds added that `auto` reaches", round(100 * middle), 90, **spread, **place)
     figure("least speed-up of `auto` over the faster machine alone", min(speedups), 1.0)
 
 

@@ -1,4 +1,4 @@
-"""How fast does each sparsifier choose a thousandth of the entries, beside `torch.topk`?
+"""Speed of selecting the largest 0.1 % of gradient entries, compared with `torch.topk`.
 
 Every size and kind of numbers is given to all sparsifiers and to `x.abs().topk(k)` in turn, on one and on two threads.
 "gradient" is what error feedback holds after ten steps of an MLP of that size on MNIST, or, without data, on
@@ -7,8 +7,10 @@ trains with each sparsifier in error feedback instead, and tells chosen / k and 
 `--cpu` counts the process's CPU time. `--device cuda` times sizes up to 5e8 on a GPU instead, by the GPU's own events,
 with the kernels and without, and the quantisers that have some.
 
-Reading: how many times as fast, on one thread, from the slowest to the fastest of normal, Laplace and t3 numbers and a
-real gradient. `block_top_k` keeps the least: 0.38 to 0.67 of the energy of real gradients.
+Reading: the first column is the time of `torch.topk`; the others are speed-ups over it, on one thread. Each range
+covers normal, Laplace and Student's t (3 degrees of freedom) data and a real gradient. `gaussian_k` is GaussianK (Shi
+et al. 2019). `block_top_k` is the least accurate: it keeps 38 to 67 % of the energy that exact top-k keeps of real
+gradients.
 """
 
 from __future__ import annotations
@@ -158,7 +160,7 @@ def summarise(d: int, found: list[dict[str, float]]) -> None:
             f"{name}, {d} entries, {what}, least of all kinds",
             low,
             most=high,
-            table="entries",
+            table="gradient entries",
             row=f"{d:,}",
             column=name if name == "torch.topk" else f"`{name}`",
             text=f"{low:.2g} to {high:.2g}{unit}" if high < 100 else f"{low:.0f} to {high:.0f}{unit}",

@@ -1,4 +1,4 @@
-"""Does `auto` keep the result of `synchronous_sgd` when the workers' data differ, and does it still save time?
+"""Accuracy and speed-up of `auto` over `synchronous_sgd` when workers have different data.
 
 Five simulated workers train with batches of 32 samples each, on data that are divided at random (IID), by
 Dirichlet(0.1), or into two shards of sorted labels for each worker. Links have 10 or 100 Mbit/s and a latency of 10 ms,
@@ -7,8 +7,8 @@ QUORATE_DATA names the folder) and scikit-learn's digits (359 test samples) with
 MNIST, and 192 on digits. Times are those of the simulator's clock, so they don't depend on this machine. The full run
 takes about three minutes, `--quick` (digits, one setting, one seed) some seconds.
 
-Reading: the accuracy to reach is the final one of `synchronous_sgd` with the same seed, less 1 point. `auto` is timed
-from its first measurement on. Figures are means of three seeds; the target applies to the worst seed.
+Reading: simulated time, means of three seeds. The speed-up is the time to reach the final accuracy of `synchronous_sgd`
+minus 1 point; `auto` is timed from its first measurement on. Rows give the data partition and the link's bandwidth.
 """
 
 from __future__ import annotations
@@ -86,10 +86,10 @@ def main() -> None:
             row = f"{partition}, {link}"
             cell: Any = partial(_cell, f"{name}, {row}", table=name, row=row)
             cell("accuracy of `synchronous_sgd`", 100 * mean(exact), unit="%")
-            cell("points that `auto` gains", mean(differences), seeds=differences, last_ways=ways)
-            cell("in the worst seed", min(differences), target=-1.0)
-            cell("speed-up to the accuracy", mean(speedups), seeds=speedups)
-            cell("least speed-up", min(speedups), target=1.0)
+            cell("accuracy gain of `auto`, points", mean(differences), seeds=differences, last_ways=ways)
+            cell("gain in the worst seed", min(differences), target=-1.0)
+            cell("speed-up of `auto`", mean(speedups), seeds=speedups)
+            cell("speed-up in the worst seed", min(speedups), target=1.0)
 
 
 def _cell(name: str, column: str, value: float, **more: Any) -> None:

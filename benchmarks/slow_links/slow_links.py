@@ -1,4 +1,4 @@
-"""How much faster do compressed messages make training on slow links?
+"""Training speed with compression on slow links, compared with PyTorch DDP.
 
 Real processes, one thread each, train an MLP of 1,002,570 parameters (MNIST) or a CNN of 290,922 (CIFAR-10), batches of
 32, SGD with momentum, on loopback and on shaped networks, by Quorate, and by torch's DDP with its hooks. Two parts:
@@ -14,8 +14,9 @@ Real processes, one thread each, train an MLP of 1,002,570 parameters (MNIST) or
 Without data sets, classes of noise stand for them. Everything takes hours; --networks, --models, --ranks, --methods and
 --only choose pieces. `--quick` is the speed of five ways at 100 Mbit/s.
 
-Reading: how many times as fast as DDP, with two workers and an MLP of a million parameters. With `sampled_k`, most
-entries are first sent after hundreds of steps, so short runs lose accuracy.
+Reading: two workers train an MLP of a million parameters. The row of DDP gives its steps per second; the other rows
+give their speed as a multiple of it. Percentages are the fraction of gradient entries that is sent. With `sampled_k`,
+most entries are first sent after hundreds of steps, so short runs lose accuracy.
 """
 
 from __future__ import annotations
@@ -242,7 +243,7 @@ def report(network: str, model: str, size: int, timed: dict[str, Any], trained: 
             over.get(name),
             **more,
             unit="x",
-            table="steps/s over DDP's",
+            table="speed relative to DDP",
             row=row(name, model, size),
             column=labs.label(network),
             text=f"{middle[name]:.3g} steps/s" if name == "ddp fp32" else "",

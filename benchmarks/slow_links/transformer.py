@@ -1,4 +1,4 @@
-"""How much sooner than DDP does `auto` bring a transformer to a fixed loss at 100 Mbit/s?
+"""Time for a transformer to reach a fixed loss at 100 Mbit/s, with `auto` and with DDP.
 
 Two real processes, one thread each, train a GPT of 10.8 million parameters (6 layers of width 384) on the bytes of Tiny
 Shakespeare (QUORATE_DATA names the folder). Each takes 4 sequences of 64 tokens in a step. The optimizer is Adam with a
@@ -11,8 +11,8 @@ arrived is evaluated. The time of `auto` includes its measurements of machines a
 broadcast of the initial parameters. `auto` also runs on loopback. The full run takes about 7 minutes on two idle cores.
 `--quick` has a small model and few steps.
 
-Reading: the training is short, so the loss is far from the best that the model can reach. The speed-up shrinks with the
-time that a step computes, and so with the batch.
+Reading: the run is short, so the loss is far from the best that the model can reach. The speed-up shrinks with larger
+batches, which compute longer per step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Two sites with a slow link between them: are averages in two stages faster than one, and as fast as forecast?
+"""Hierarchical averaging between two sites with a slow link.
 
 Two sites of three workers, 1 Gbit/s for each machine and 20 Mbit/s between the sites, shared by all three: network
 namespaces and two bridges, with rates set by the kernel's `tbf`. Each worker is a process with one thread. The model is
@@ -11,6 +11,9 @@ after every second, and all after every 16th.
   the loss are those steps times the seconds of one.
 
 `--quick` takes one period without a codec, and trains for fewer steps. Needs root and iproute2.
+
+Reading: two sites of three workers each, with 1 Gbit/s within a site and 20 Mbit/s between them. Hierarchical averaging
+averages within each site every 2 steps, and across sites every 16.
 """
 
 from __future__ import annotations
@@ -44,9 +47,15 @@ SITES = ((0, 1, 2), (3, 4, 5))
 OFTEN, SELDOM = 2, 16
 LOSS = 0.2
 WAYS = {
-    f"all after {OFTEN} steps": {"program": {"name": "local_sgd"}, "period": {"name": "every", "tau": OFTEN}},
-    f"all after {SELDOM} steps": {"program": {"name": "local_sgd"}, "period": {"name": "every", "tau": SELDOM}},
-    "in two stages": {
+    f"all workers average every {OFTEN} steps": {
+        "program": {"name": "local_sgd"},
+        "period": {"name": "every", "tau": OFTEN},
+    },
+    f"all workers average every {SELDOM} steps": {
+        "program": {"name": "local_sgd"},
+        "period": {"name": "every", "tau": SELDOM},
+    },
+    "hierarchical averaging": {
         "program": {"name": "hierarchical_local_sgd"},
         "site_period": {"name": "every", "tau": OFTEN},
         "period": {"name": "every", "tau": SELDOM},
@@ -139,7 +148,7 @@ def worker(codec: str, periods: int, repeats: int) -> None:
             return (time.perf_counter() - began) / (periods * SELDOM)
 
         steps = periods * SELDOM
-        training = recipe("in two stages", codec, steps).training(6, None)
+        training = recipe("hierarchical averaging", codec, steps).training(6, None)
         programs = {way: program_of(recipe(way, codec, steps), 6, training) for way in WAYS}
         computing, taken = [seconds(_gradients(training, steps)) for _ in range(2)][1], dict[str, list[float]]()
         for turn in range(repeats + 1):
@@ -228,12 +237,14 @@ def main() -> None:
             steps = steps_to_loss(way, codec, options.steps)
             place = {"row": f"{way}, {codec}", "table": "two sites"}
             name = f"{way}, {codec}"
-            figure(f"ms a step: {name}", 1e3 * middle, quartiles=[1e3 * low, 1e3 * high], column="ms a step", **place)
-            figure(f"forecast over measured: {name}", expected / middle, column="forecast / measured", **place)
+            figure(f"ms a step: {name}", 1e3 * middle, quartiles=[1e3 * low, 1e3 * high], column="ms per step", **place)
+            figure(
+                f"forecast over measured: {name}", expected / middle, column="forecast time / measured time", **place
+            )
             figure(f"forecast off by: {name}", abs(expected / middle - 1), 0.1, at_least=False)
             whole = None if steps is None else steps * middle
             figure(f"s to a loss of {LOSS}: {name}", whole, column=f"s to a loss of {LOSS}", steps=steps, **place)
-        staged = seconds["in two stages"][1]
+        staged = seconds["hierarchical averaging"][1]
         for way in list(WAYS)[:2]:
             figure(f"times as fast a step as {way}, {codec}", seconds[way][1] / staged, 2.0, unit="x")
 

@@ -1,11 +1,12 @@
-"""Does a codec send as many bytes as it says?
+"""Bytes that each codec reports, compared with the bytes on the network.
 
 Two real ranks exchange an update of 1,002,570 entries, the gradient of an MLP, several times by each codec, in network
 namespaces that count every frame. Compared are the bytes that the engine has counted of rank 0's messages, with
 headers, and the bytes of rank 0's frames, less those of barriers alone. Headers are 66 bytes (Ethernet, IPv4, TCP with
 time stamps) for each 1448 of payload begun by a message, and 66 to acknowledge every second frame of the peer's.
 
-Reading: each message also has about 1 kB of gloo's own headers, which shows in the shortest ones.
+Reading: a ratio of 1 means that the reported count is exact. Each message also carries about 1 kB of gloo headers,
+which matters for the shortest ones.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ def report(codec: str, way: str, several: bool, most: int, said: float, wire: fl
     expected = with_headers(said)
     row = codec if codec in ("identity", *codings.RECOMMENDED) and way == "backend" else ""
     label = f"{codec}, {way}" if several else codec
-    figure(f"bytes counted: {label}", said, declared=most, table="codec", row=row, column="bytes counted")
+    figure(f"bytes counted: {label}", said, declared=most, table="codec", row=row, column="bytes reported")
     figure(
         f"bytes on the wire against the count, off by: {label}",
         abs(wire / expected - 1),
@@ -156,7 +157,7 @@ def report(codec: str, way: str, several: bool, most: int, said: float, wire: fl
         bytes_over=round(wire - expected),
         table="codec",
         row=row,
-        column="on the wire, over these",
+        column="bytes on the network / bytes reported",
         text=f"{wire / expected:.3f}",
     )
 

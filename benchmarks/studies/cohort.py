@@ -1,8 +1,11 @@
-"""What the cohort's table reveals of small counts, and how far Kaplan-Meier curves are from the exact ones.
+"""Suppression of small counts in cohort tables, and the error of Kaplan-Meier curves on a grid.
 
 The tables are hard cases: up to five sites of 3 to 200 rows, often with one outcome, or with categories that only one
 of them has. Linear programs try to determine each small count from the published table, and from the sums by site and
 by category, the flags and the cells that the server reads.
+
+Reading: the first table counts the suppressed cells whose exact value can be derived from the other numbers. The second
+compares survival probabilities with the exact Kaplan-Meier estimate on the pooled rows.
 """
 
 from __future__ import annotations
@@ -99,7 +102,11 @@ def measure_curves(studies: int) -> None:
             errors.append(np.abs([each.value for each in curve.survival] - expected).max())
             points.append(len(curve.times) - 1)
         table = f"a Kaplan-Meier curve's largest distance from the exact one, in {studies} studies"
-        for column, value in (("median", np.median(errors)), ("worst", max(errors)), ("times", np.median(points))):
+        for column, value in (
+            ("median", np.median(errors)),
+            ("worst", max(errors)),
+            ("grid points", np.median(points)),
+        ):
             figure(f"curves of {rows} rows, {column}", float(value), table=table, row=f"{rows:,} rows", column=column)
 
 

@@ -1,11 +1,11 @@
-"""Does a study of four hospitals, typed as in the manual, give the numbers of their pooled rows?
+"""A study of four hospitals, run as in the manual, compared with an analysis of the pooled rows.
 
 The files and commands are read from `docs/studies.md`: a server without data and four clients are processes with secure
 aggregation. The data are the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfisterer and R. Detrano
 (CC BY 4.0), in `heart/` of the data folder. `--quick` does the same.
 
 Reading: the references are pandas, statsmodels and scikit-learn on all rows in one table. Cells and sites that the
-study withholds are not compared.
+study withholds are not compared. SD is the column's standard deviation.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ def main() -> None:
             errors.append(abs(auc.value - roc_auc_score(y[own], predicted[own])))
     pooled = validation.pooled.measures["auc"].value
     record("leave-one-site-out AUC", pooled)
-    record("its error", abs(pooled - roc_auc_score(y, predicted)), 0.002)
+    record("error of that AUC", abs(pooled - roc_auc_score(y, predicted)), 0.002)
     record(f"largest error of the AUC of {len(errors)} sites", max(errors), 0.002)
 
 

@@ -1,10 +1,11 @@
-"""Evaluation from sums: the pooled AUC, and how often intervals hold the true value.
+"""Federated evaluation: error of the pooled AUC, and coverage of 95 % intervals.
 
 Each simulated study has three sites with 150, 200 and 250 people, who have one row each, or one to five correlated
 ones. True values are those of scikit-learn on 600,000 rows, and of 600,000 random pairs for the concordance.
 
-Reading: a 95 % interval should hold the true value in 92 to 98 % of the studies. A figure for sites is that of the site
-that is furthest from 95 %. With 1,000 studies, chance alone moves a figure by up to 1.5 points.
+Reading: a 95 % interval should contain the true value in 92 to 98 % of the simulated studies. "Sites" gives the site
+that is furthest from 95 %; "gain" is a site's benefit from federating. With 1,000 studies, chance alone moves a figure
+by up to 1.5 points.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def measure_auc_distances(studies: int) -> None:
             counts.append(len(queries))
         table = f"pooled AUC against scikit-learn's, in {studies} studies of 20 to 20,000 rows each"
         largest = round(max(distances), 5)
-        figure(f"AUC, {kind}", largest, 0.002, at_least=False, table=table, row=kind, column="largest distance")
+        figure(f"AUC, {kind}", largest, 0.002, at_least=False, table=table, row=kind, column="largest error")
         figure(f"queries, {kind}", float(np.median(counts)), table=table, row=kind, column="queries, median")
 
 
@@ -123,7 +124,7 @@ def measure_coverage(outcome: Outcome, studies: int, factor: int) -> None:
                 row = f"{OUTCOMES[outcome]}: {LABELS.get(name, name)}"
                 column = f"{where}, repeated rows" if repeated else where
                 if share is not None:
-                    table = f"intervals that hold the true value, of {studies:,}"
+                    table = f"intervals that contain the true value, of {studies:,}"
                     report_coverage(f"{row}, {column}", share, table=table, row=row, column=column)
 
 
@@ -144,7 +145,7 @@ def measure_random_outcomes(studies: int) -> None:
         for design, rows in (("held_out", fold < 1), ("cross_validation", fold < 5)):
             sample = Sample(y[rows], predicted[rows], person=person[rows])
             hits[design] += holds(evaluate_samples([sample], design=design).pooled.measures["auc"], 0.5)
-    table = f"AUC's intervals that hold 0.5, of {studies:,}: random outcomes of 200 patients with five rows each"
+    table = f"AUC intervals that contain 0.5, of {studies:,}: random outcomes of 200 patients with five rows each"
     for design, row in (("held_out", "a fifth of the patients held out"), ("cross_validation", "five folds")):
         report_coverage(f"random outcomes, {row}", hits[design] / studies, table=table, row=row)
 

@@ -1,12 +1,12 @@
-"""Do regressions on securely summed gradients equal statsmodels on the pooled rows, and do their intervals hold?
+"""Federated regressions compared with statsmodels on the pooled rows, and coverage of their intervals.
 
 Each regression is a run of a server and four sites as processes, with secure aggregation. Logistic, linear and Poisson
 regression use the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfisterer and R. Detrano (CC BY 4.0), in
 `heart/` of the data folder. Cox regression uses the Stanford heart transplant data that ship with statsmodels, dealt
 out to four sites, with times in months, so that many are tied. `--quick` runs only this one, and simulates less.
 
-Reading: a difference is the largest relative one of all terms. A simulated study has three sites, 400 rows and four
-coefficients; with groups, a person has four correlated rows.
+Reading: a difference is the largest relative difference over all terms. A simulated study has three sites, 400 rows and
+four coefficients; with groups, each person has four correlated rows.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def compare(family: str, found: pd.DataFrame, rounds: int, expected: Any) -> Non
     """Record the largest differences from statsmodels."""
     terms = [name.replace("Intercept", "(intercept)").replace("[T.", "[") for name in expected.model.exog_names]
     assert sorted(terms) == sorted(found.index)
-    place = {"table": "Four sites with secure aggregation, against statsmodels", "row": family}
+    place = {"table": "relative difference from statsmodels, four sites with secure aggregation", "row": family}
     for name, values in (("estimate", expected.params), ("std_error", expected.bse)):
         difference = float(np.abs(found.loc[terms, name].to_numpy() / np.asarray(values) - 1).max())
         figure(f"{family} {name}", difference, 1e-6, at_least=False, column=name, text=f"{difference:.0e}", **place)
@@ -108,7 +108,12 @@ def measure_coverage(family: str, repeats: int, studies: int) -> None:
     ]
     share, row = 100 * float(np.mean(hits)), family + " with groups" * (repeats > 1)
     figure(
-        f"coverage, {row}", share, 92, unit="%", table=f"Intervals that hold the truth in {studies} studies", row=row
+        f"coverage, {row}",
+        share,
+        92,
+        unit="%",
+        table=f"95 % intervals that contain the true coefficient in {studies} studies",
+        row=row,
     )
     figure(f"coverage, {row}, upper limit", share, 98, at_least=False)
 

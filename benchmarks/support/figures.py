@@ -1,7 +1,7 @@
 """What all benchmarks share: figures are printed, compared with what is asked, and stored with what they depend on.
 
 A benchmark ends with `if __name__ == "__main__": run(main)`. `benchmarks/results/NAME.json` then holds its figures, and
-`benchmarks/page.py` makes the tables of `docs/benchmarks.md` from these files. Runs with `--quick` are stored in
+`benchmarks/page.py` makes the tables of `docs/benchmarks/` from these files. Runs with `--quick` are stored in
 `results/quick`, which git ignores.
 """
 

@@ -1,4 +1,4 @@
-"""docs/benchmarks.md is made from the stored results, and the files and modules that benchmarks name exist."""
+"""The benchmark pages are made from the stored results, and the files and modules that benchmarks name exist."""
 
 import ast
 import json
@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks import before_after, page, run_all
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
+from benchmarks.support.topics import TOPICS
 
 SCRIPTS = find_scripts()
 TEXTS = {path: path.read_text() for path in BENCHMARKS.rglob("*.py")}
@@ -20,9 +21,23 @@ def is_module(name: str) -> bool:
     return path.is_dir() or path.with_suffix(".py").is_file()
 
 
-def test_the_page_is_made_from_the_stored_results():
-    is_current = page.page() == page.PAGE.read_text()
-    assert is_current, "renew it: python -m benchmarks.page"
+def test_the_pages_are_made_from_the_stored_results():
+    stored = {path: path.read_text() for path in (page.DOCS / "benchmarks.md", *page.DOCS.glob("benchmarks/*"))}
+    is_current = page.render_pages() == stored
+    assert is_current, "renew them: python -m benchmarks.page"
+
+
+def test_each_stored_table_belongs_to_a_topic():
+    shown = {path.stem for path in RESULTS.glob("*.json") if '"row": ' in path.read_text()}
+    assert shown <= {name for topic in TOPICS for name in topic.benchmarks}
+
+
+def test_a_timing_of_a_busy_machine_is_not_published(tmp_path, monkeypatch, capsys):
+    runs = json.loads((RESULTS / "overlap.json").read_text())
+    (tmp_path / "overlap.json").write_text(json.dumps([run | {"idle": False} for run in runs]))
+    monkeypatch.setattr(page, "RESULTS", tmp_path)
+    assert not any("slow_links.overlap" in text for text in page.render_pages().values())
+    assert "not idle: python -m benchmarks.slow_links.overlap" in capsys.readouterr().out
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
@@ -34,7 +49,7 @@ def test_no_two_scripts_have_the_same_name():
 
 
 def test_each_topic_of_the_page_has_its_own_folder():
-    folders = [{SCRIPTS[name].parent for name in names} for names in page.TOPICS.values()]
+    folders = [{SCRIPTS[name].parent for name in topic.benchmarks} for topic in TOPICS]
     assert [len(each) for each in folders] == [1] * len(folders)
     assert len(set().union(*folders)) == len(folders)
 

@@ -29,7 +29,7 @@ PAGES = {
         *sorted((ROOT / "examples").rglob("*.md")),
     ]
 }
-IN_A_CLONE = ("README.md", "CONTRIBUTING.md", "docs/benchmarks.md", "docs/design.md", "examples/")
+IN_A_CLONE = ("README.md", "CONTRIBUTING.md", "docs/benchmarks", "docs/design.md", "examples/")
 """Pages whose reader is in a clone of the repository; others begin in an empty folder."""
 PROGRAMS = {
     *("quorate", "python", "python3", "torchrun", "curl", "bash"),

@@ -26,7 +26,7 @@ def test_the_speed_on_slow_links_is_the_measured_one():
 def test_the_error_of_the_clock_is_the_measured_one():
     found = list(figures("fidelity"))
     median = next(each["value"] for each in found if each["figure"] == "median absolute error of seconds per step")
-    worst = max(abs(each["value"]) for each in found if each.get("table") == "predicted / real - 1")
+    worst = max(abs(each["value"]) for each in found if each.get("table") == "error of the predicted step time")
     assert f"{median:g} % off in the median of 60 cases, {100 * worst:.0f} % in the worst" in README
 
 

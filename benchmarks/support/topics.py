@@ -1,0 +1,139 @@
+"""The topics of the benchmark pages, and which benchmarks measure times."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Topic(NamedTuple):
+    """One page of `docs/benchmarks/`.
+
+    Args:
+        page: name of the page's file.
+        findings: the topic's line in the summary. It has no figures, since each stands only once.
+        benchmarks: names of the scripts, in the order of the page.
+    """
+
+    title: str
+    page: str
+    findings: str
+    benchmarks: tuple[str, ...]
+
+
+TOPICS = (
+    Topic(
+        "Slow links",
+        "slow-links.md",
+        "Compression and local steps are many times as fast as DDP on slow links. Without them, Quorate is about as"
+        " fast as DDP. A much slower second machine does not help.",
+        (
+            *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
+            *("hot_path", "selection", "wire", "collectives", "unequal_links", "diloco_table"),
+        ),
+    ),
+    Topic(
+        "Accuracy",
+        "accuracy.md",
+        "Synchronous training equals a plain loop up to rounding. Sparse codecs and long averaging periods cost"
+        " accuracy in short runs.",
+        ("papers", "accuracy", "periods", "easgd", "batch_norm", "convex", "comparisons"),
+    ),
+    Topic(
+        "Diagnosis",
+        "diagnosis.md",
+        "The diagnosis finds the cause of most bad runs, and rarely names a wrong one.",
+        ("diagnosis",),
+    ),
+    Topic(
+        "The simulator",
+        "simulator.md",
+        "Predicted step times are usually within a few percent; they are too short where computing dominates or a"
+        " shared link is saturated.",
+        ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
+    ),
+    Topic(
+        "Real processes",
+        "processes.md",
+        "Elastic runs continue within about a second of a failure. Resumed runs end with the same bits.",
+        ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects"),
+    ),
+    Topic(
+        "Large models",
+        "large-models.md",
+        "One worker needs about the memory of a plain loop, but more CPU time. Sharding and pipelines train models"
+        " that do not fit into one process.",
+        (
+            *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams", "pipeline_speed"),
+            *("pipelines", "sharded_memory", "sharded_sites", "placement", "serving", "language_machines"),
+            "corpus_memory",
+        ),
+    ),
+    Topic(
+        "Federations",
+        "federations.md",
+        "Simulated rounds are faster than a plain loop and than other simulators. Real rounds with large models are"
+        " several times as slow as bare sockets.",
+        (
+            *("federated_speed", "backward_passes", "federated_scale", "fedavg_table", "federation", "large_rounds"),
+            *("flower", "volunteers", "tables", "table_reading", "three_sites", "language_sites", "attending_sites"),
+            "long_federation",
+        ),
+    ),
+    Topic(
+        "Studies of several sites",
+        "studies.md",
+        "Regressions under secure aggregation equal statsmodels on the pooled rows, and intervals have about their"
+        " nominal coverage.",
+        ("heart", "regressions", "intervals", "cohort"),
+    ),
+    Topic(
+        "Robustness",
+        "robustness.md",
+        "Every robust rule loses accuracy under its strongest attack. Redundancy codes lose none, but compute each"
+        " gradient several times.",
+        (
+            *("defences", "aggregators", "attacks_on_vectors", "equivocation", "draco", "draco_same", "draco_table"),
+            *("blind_vote", "reactive"),
+        ),
+    ),
+    Topic(
+        "Proofs and audits",
+        "proofs.md",
+        "Forgeries that pass the original proof of learning are rejected. Across processors, changes of the size of"
+        " rounding errors pass.",
+        (
+            *("proofs", "forgeries", "rounding", "fuzz_proofs", "audits"),
+            *("encrypted_forgeries", "encrypted_costs", "encrypted_hospitals"),
+        ),
+    ),
+    Topic(
+        "Privacy",
+        "privacy.md",
+        "Unprotected updates reveal training images. Masks are cheap, homomorphic encryption is not, and differential"
+        " privacy costs some points of accuracy.",
+        (
+            *("secure_aggregation", "drop_outs", "homomorphic", "private_prediction", "two_party_prediction"),
+            *("differential_privacy", "membership", "gradient_inversion", "distance_correlation", "nopeek"),
+        ),
+    ),
+)
+
+_TIMED = (
+    *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
+    *("slow_links.frameworks", "slow_links.transformer", "slow_links.hot_path", "slow_links.selection"),
+    *("slow_links.collectives", "accuracy.comparisons --only sweep"),
+    *("simulator.fidelity", "simulator.simulator", "simulator.growth", "simulator.advice_on_networks"),
+    *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
+    *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
+    *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
+    *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),
+    *("federations.federation", "federations.large_rounds", "federations.flower", "federations.volunteers"),
+    *("federations.table_reading", "robustness.aggregators", "robustness.draco_table", "robustness.blind_vote"),
+    *("proofs.proofs", "proofs.encrypted_costs", "proofs.encrypted_hospitals", "privacy.secure_aggregation"),
+    *("privacy.homomorphic", "privacy.two_party_prediction", "privacy.distance_correlation"),
+)
+
+
+def is_timed(command: str) -> bool:
+    """Return whether the tables of a benchmark's command contain wall or CPU times, or ratios of them."""
+    return any(f"{command} ".startswith(f"python -m benchmarks.{each} ") for each in _TIMED)
