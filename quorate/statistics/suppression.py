@@ -45,14 +45,22 @@ class CellRule:
     def withhold(self, people: Floats, candidates: Mask | None = None) -> Mask:
         """Return the cells (c,) to withhold in a column whose total is known: small ones, and the next smallest.
 
+        The last cell, that of missing values, can't cover a small count: a regression reports its incomplete rows.
+
         Args:
             people: The number of people (c,) in each cell.
             candidates: The cells (c,) that may be added to the small ones; None: all.
         """
         hidden = self.is_small(people)
         candidates = np.ones_like(hidden) if candidates is None else candidates
+        hidden[:-1] = self._cover(people[:-1], hidden[:-1], candidates[:-1])
+        return self._cover(people, hidden, candidates)
+
+    def _cover(self, people: Floats, hidden: Mask, candidates: Mask) -> Mask:
+        """Return the hidden cells (c,), and the smallest candidates that are enough to cover them."""
         if not hidden.any():
             return hidden
+        hidden = hidden.copy()
         for cell in np.argsort(people, kind="stable"):
             if not self._is_enough(people[hidden]) and candidates[cell] and people[cell] > 0:
                 hidden[cell] = True

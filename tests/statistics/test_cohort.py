@@ -122,3 +122,13 @@ def test_many_rows_of_few_people_are_a_small_count():
 
 def test_sites_that_are_too_small_for_a_column_still_count_for_all_rows():
     assert list_means(*np.arange(32.0).reshape(4, 8)) == [*map(pytest.approx, (15.5, 15, 16)), None, None, None, None]
+
+
+def test_the_number_of_missing_values_does_not_cover_a_small_count_because_a_regression_names_it():
+    sizes = ((60, 50, 30, 3, 8), (60, 50, 30, 0, 0), (60, 50, 30, 0, 0))
+    wards = [np.repeat([0, 1, 2, 3, np.nan], each) for each in sizes]
+    sites = [build_site(number, alternate(len(each)), each) for number, each in enumerate(wards)]
+    cohort = describe_sites(Schema((WARD,), SICK, 1), sites).cohort
+    shown = [[cell.count for cell in find_cells(cohort, "ward", "category", each)] for each in "abcd"]
+    for column in (0, 1, 2, 3):  # all rows, both outcomes, and the first site
+        assert [each[column] is None for each in shown] == [False, False, True, True]
