@@ -51,6 +51,7 @@ from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.site_names import name_sites_in_errors
 from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.federation.study import conduct_study, has_study, record_study
 from quorate.runs.initial_parameters import InitialParameters
@@ -374,10 +375,12 @@ async def _serve(
                         active.callback(auditors.close)
                     if companion is not None:
                         await active.enter_async_context(companion(server))
-                    parameters = rounds.unpack(await server.run(rounds.program), identity)
+                    names = {number: each.name for number, each in enumerate(identity.registry.clients)}
+                    with name_sites_in_errors(names):
+                        parameters = rounds.unpack(await server.run(rounds.program), identity)
                     rounds.end(parameters)
                     traffic = trace.summary()
-                    names = {number: each.name for number, each in enumerate(identity.registry.clients)}
+                    names |= {number: each.name for number, each in enumerate(identity.registry.clients)}  # later ones
                     if trains_folds(recipe):  # before open requests are dropped: a fold may have been interrupted
                         await _train_folds(run, server, names)
                     server.end_training()

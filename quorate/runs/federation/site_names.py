@@ -1,13 +1,33 @@
-"""The names of sites whose rows are all on this machine, from the files or owners that they have."""
+"""The names of sites in results and errors. Those on this machine are named after their files or owners."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
+from quorate.federated import NoClientsLeft
+from quorate.federated.statistics.rounds import StatisticsUnavailable
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
+
+
+@contextmanager
+def name_sites_in_errors(names: Mapping[int, str]) -> Iterator[None]:
+    """Name the sites for whose answers a study has stopped; programs know only their numbers."""
+
+    def add_name(found: re.Match[str]) -> str:
+        number = int(found[1])
+        return f"client {number} (`{names[number]}`):" if number in names else found[0]
+
+    try:
+        yield
+    except (NoClientsLeft, StatisticsUnavailable) as error:
+        problem = re.sub(r"\bclient (\d{1,9}):", add_name, error.problem)
+        if problem == error.problem:
+            raise
+        raise type(error)(problem, error.hint) from error
 
 
 def name_local_sites(recipe: Recipe, task: Task) -> dict[int, str]:
