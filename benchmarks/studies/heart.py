@@ -167,7 +167,7 @@ def main() -> None:
     pooled = validation.pooled.measures["auc"].value
     record("leave-one-site-out AUC", pooled)
     record("error of that AUC", abs(pooled - roc_auc_score(y, predicted)), 0.002)
-    record(f"largest error of the AUC of {len(errors)} sites", max(errors), 0.002)
+    record(f"largest error of the AUC of {len(errors)} sites, partly rounded", max(errors), 0.002)
 
 
 if __name__ == "__main__":
