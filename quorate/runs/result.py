@@ -168,7 +168,10 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         lines.append(f"to continue, raise `max_epsilon` in {recipes}, then: quorate resume {typed(where)}")
     lines += diagnosis(facts)
     missing = facts.get("not_measured", {})
-    lines += [f"not measured: {name}: {why}" for name, why in missing.items() if name != "report"]
+    # A federation's server, or a cross-validation, needs no test data for the measures of its study.
+    is_unneeded = missing.get("test data") == "there are none" and (where / "study.json").exists()
+    hidden = ("report", "test data") if is_unneeded else ("report",)
+    lines += [f"not measured: {name}: {why}" for name, why in missing.items() if name not in hidden]
     report = where / "report.html"
     again = f"none, since {missing.get('report')}; to write it: quorate report {typed(where)}"
     return [*lines, f"run:    {where}", f"report: {again if 'report' in missing and not report.exists() else report}"]

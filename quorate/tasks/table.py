@@ -30,7 +30,13 @@ from quorate.tasks.records import TaskRecords
 from quorate.tasks.tabular.conditions import parse_conditions
 from quorate.tasks.tabular.loading import TEST_SHARE, Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, build_model
-from quorate.tasks.tabular.outcome import balance_classes, find_event, list_class_weights, require_two_classes
+from quorate.tasks.tabular.outcome import (
+    balance_classes,
+    find_event,
+    list_class_weights,
+    require_two_classes,
+    warn_of_class_weights,
+)
 from quorate.tasks.tabular.prediction import TableReader
 from quorate.tasks.tabular.samples import build_schema
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
@@ -236,8 +242,10 @@ def _weigh_classes(task: Task, loaded: Loaded, weights: Literal["balanced"] | Ma
     target = loaded.features[-1]
     named = balance_classes(target, loaded.class_counts) if isinstance(weights, str) else weights
     listed, note = list_class_weights(target, named)
+    assert isinstance(task.read_rows, TableReader)
     return replace(
         task,
+        read_rows=replace(task.read_rows, warnings=warn_of_class_weights(named)),
         loss=nn.CrossEntropyLoss(torch.tensor(listed)),
         settled={**task.settled, "class_weights": dict(named)},
         notes=[note, *task.notes],

@@ -296,11 +296,8 @@ async def run_with_task(
                     log(Problem(f"the trained model can't be saved: {error}"))
             return done
 
-    for note in training.task.notes if recipe.tables["task"]["name"] == "images" else ():
-        log(note)  # such as files that were left out, or values outside the common range
-    for note in training.task.notes if recipe.tables["task"]["name"] == "table" else ():
-        if isinstance(note, Problem):  # such as ids that repeat
-            log(note)
+    for note in training.task.notes if recipe.tables["task"]["name"] in ("images", "table") else ():
+        log(note)  # such as files or rows that were left out, the class that is the event, or ids that repeat
     for each in lines_of(facts_of(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)

@@ -22,7 +22,7 @@ from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.validation import trains_folds
+from quorate.runs.validation import add_task_warnings, trains_folds
 from quorate.statistics import Procedure
 from quorate.statistics.results import Study, read_study, write_study
 
@@ -107,7 +107,7 @@ async def conduct_study(
         if validation is not None:
             found["validations"] = (validation,)
     found["validations"] = (*found.get("validations", ()), *(each for each in of_folds if each is not None))
-    return Study(
+    study = Study(
         sites={site: names.get(site, f"client {site}") for site in rounds.sites},
         target=schema.target.name,
         event=None if schema.event is None else schema.target.categories[schema.event],
@@ -116,6 +116,7 @@ async def conduct_study(
         notes=(*rounds.notes, *folds.notes, *notes),
         **found,
     )
+    return add_task_warnings(study, recipe)
 
 
 def _lacks_own_rows(recipe: Recipe, clients: Client, where: Path) -> bool:
@@ -162,6 +163,8 @@ def describe_study(where: Path, facts: Mapping[str, Any]) -> list[str]:
     if study is not None:
         from quorate.statistics.evaluation.text import describe
 
+        if study.validations and study.event is not None:
+            lines.append(f"the measures below are for the event `{study.target}` = `{study.event}`")
         lines += [line for validation in study.validations for line in describe(validation, study.sites)]
     return [*lines, *facts.get("evaluation", {}).get("notes", ())]
 

@@ -13,6 +13,7 @@ from quorate.core.errors import RecipeError
 
 if TYPE_CHECKING:
     from quorate.runs.recipe.recipe import Recipe
+    from quorate.statistics.results import Study
     from quorate.training.prepared import PreparedTask
 
 
@@ -29,6 +30,18 @@ def trains_folds(recipe: Recipe) -> bool:
 def has_study(recipe: Recipe) -> bool:
     """Return whether [study] asks for something after a training: folds, or the cohort's description."""
     return trains_folds(recipe) or (bool(recipe.study.describe) and is_trained(recipe))
+
+
+def add_task_warnings(study: Study, recipe: Recipe) -> Study:
+    """Return a study whose last validation warns of settings of [task] that change the meaning of its measures."""
+    task = recipe.tables["task"]
+    if not study.validations or task["name"] != "table":
+        return study
+    from quorate.tasks.tabular.outcome import warn_of_class_weights
+
+    *others, last = study.validations
+    last = last.model_copy(update={"warnings": (*last.warnings, *warn_of_class_weights(task.get("class_weights")))})
+    return study.model_copy(update={"validations": (*others, last)})
 
 
 def refuse_study(recipe: Recipe, where: str) -> None:

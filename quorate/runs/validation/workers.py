@@ -27,6 +27,7 @@ from quorate.runs.federation.site_names import name_owners
 from quorate.runs.open_run import OpenRun, exchange_of
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.returned_model import model_at_step
+from quorate.runs.validation import add_task_warnings
 from quorate.runs.validation.fold_files import PARAMETERS, FoldFiles
 from quorate.runs.validation.owners import count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.statistics import Disclosure, Site, run_locally
@@ -67,7 +68,7 @@ def conduct_study(run: OpenRun) -> None:
         validations=tuple(run_locally(each, statistics, sites) for each in evaluations),
         **found,
     )
-    write_study(run.where, align_with_cohort(study))
+    write_study(run.where, align_with_cohort(add_task_warnings(study, recipe)))
     if study.cohort is not None:
         from quorate.runs.report.cohort_files import write_cohort_files
 

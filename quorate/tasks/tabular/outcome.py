@@ -100,3 +100,13 @@ def list_class_weights(target: Feature, weights: Mapping[str, float]) -> tuple[l
         f"class weights: {shown}. They multiply the odds of each class by about its weight, so the probabilities are"
         " no longer risks; to keep them, set `threshold` instead"
     )
+
+
+def warn_of_class_weights(weights: object) -> tuple[str, ...]:
+    """Return a warning for those who read a model's probabilities, given the recipe's `class_weights`."""
+    if not weights or (isinstance(weights, Mapping) and set(weights.values()) == {1}):
+        return ()
+    return (
+        "the model was trained with `class_weights`, so its probabilities are no risks: they are too high for classes"
+        " with large weights",
+    )

@@ -30,6 +30,7 @@ class TableReader:
     Args:
         file: The files on which the model was trained.
         decision: The event and its threshold; None unless the target has two classes, and for old runs.
+        warnings: What holds for all predictions of the model.
     """
 
     source: Source
@@ -37,6 +38,7 @@ class TableReader:
     file: str | Sequence[str]
     roles: Roles
     decision: Decision | None
+    warnings: Sequence[str] = ()
 
     def __call__(self, path: Path) -> NewRows:
         source = self.source
@@ -53,7 +55,7 @@ class TableReader:
         )
         with source.reading():
             found = encode_new_rows(read, self.features, self.roles)
-            notes = [*found.notes, *self._list_outsiders(read)]
+            notes = [*found.notes, *self._list_outsiders(read), *self.warnings]
         return found._replace(decision=self.decision, notes=notes)
 
     def _list_outsiders(self, read: Callable[..., Rows]) -> list[str]:

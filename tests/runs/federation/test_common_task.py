@@ -75,6 +75,7 @@ def test_a_server_without_data_trains_on_the_columns_that_all_sites_have(tmp_pat
     assert result["steps"] == 20
     assert any("left out column `extra`: 1 of 3 sites have it" in line for line in log)
     assert "agreed on 3 columns: age, ward, sick" in log
+    assert sum(line.startswith("the event is `sick` = `yes`") for line in log) == 3
 
 
 def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path, identities):

@@ -4,7 +4,9 @@ import pytest
 import torch
 from torch.nn import functional
 
+from quorate.runs.validation import add_task_warnings
 from quorate.serving.prediction_files import as_table
+from quorate.statistics.results import Performance, Study, Validation
 from quorate.tasks.columns import counting, shared
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.tabular.agreement import complete_settings
@@ -51,3 +53,14 @@ def test_sites_agree_on_the_weights_and_scales_of_a_simulation(tmp_path):
     found = complete_settings(counting.settled(agreed, total), task, agreed, total, noisy=False)
     assert (found["l2"], found["class_weights"]) == (simulated["l2"], simulated["class_weights"])
     assert found["features"][0]["scale"] == pytest.approx(simulated["features"][0]["scale"], rel=0.1)
+
+
+def test_predictions_and_measures_say_that_weighted_probabilities_are_no_risks(tmp_path):
+    draw_patients().write_csv(tmp_path / "t.csv")
+    validation = Validation(design="held_out", pooled=Performance())
+    study = Study(sites={}, target="sick", validations=(validation,))
+    for settings, count in (({"class_weights": {"yes": 4}}, 1), ({}, 0)):
+        recipe = build_recipe(tmp_path, **settings)
+        notes = recipe.task(tmp_path).read_rows(tmp_path / "t.csv").notes
+        warnings = add_task_warnings(study, recipe).validations[0].warnings
+        assert [sum("are no risks" in each for each in found) for found in (notes, warnings)] == [count, count]

@@ -58,6 +58,8 @@ def list_findings(study: Study) -> list[str]:
     found = [f"{sites} took part" + ("." if rows is None else f", with {count_things(rows, 'row')}.")]
     if study.regression is not None:
         found[0] += f" {_describe_fit(study.regression)}"
+    elif study.event is not None:
+        found[0] += f" The event is {study.target} = {study.event}."
     validations = sort_validations(study)
     found += filter(None, (_describe_performance(study, each) for each in validations))
     found += [_describe_gains(each) for each in validations if each.gains][:1]
