@@ -19,6 +19,7 @@ NAVIGATION = {
         "gallery",
         "choosing",
         "comparing",
+        "self-check",
         "recipes",
         "machines",
         "frameworks",
@@ -39,14 +40,15 @@ NAVIGATION = {
         "privacy-audit",
         "private-prediction",
     ],
-    "Whom do I have to trust?": ["trust", "volunteers", "robustness", "proofs", "encrypted-proofs"],
+    "Whom do I have to trust?": ["trust", "volunteers", "robustness", "proofs", "encrypted-proofs", "../SECURITY"],
     "What else is there?": [],
-    "What does this setting mean?": [
+    "What does this name mean?": [
+        *("glossary", "methods"),
         *("reference/recipes", "reference/commands", "reference/python", "reference/files", "reference/forms"),
     ],
     "How good is it, and how is it made?": ["benchmarks", "design", "../CONTRIBUTING", "../CHANGELOG"],
 }
-"""Pages by the reader's question. New ones are listed by the question without pages, in the README's order."""
+"""Pages by the reader's question. Unlisted pages go under the question with an empty list, in the README's order."""
 
 ROOT = Path(__file__).resolve().parents[1]
 _NEW = next(question for question, pages in NAVIGATION.items() if not pages)
