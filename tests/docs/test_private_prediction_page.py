@@ -25,7 +25,7 @@ MODELS = {
 @pytest.mark.parametrize("layers", MODELS)
 def test_rounds_and_bytes_of_a_private_prediction_are_as_the_page_says(layers):
     said = re.search(
-        r"linear layer takes (\d+), a ReLU (\d+), a maximum pool of 2 x 2 (\d+), .* ten classes (\d+)\..* (\d+) bytes",
+        r"linear layer takes (\d+), a ReLU (\d+), 2 x 2 max pooling (\d+), .* ten classes (\d+)\..* (\d+) bytes",
         " ".join(PAGE.split()),
     )
     rounds = dict(zip(("linear", "relu", "pool", "choice"), map(int, said.groups()), strict=False))
