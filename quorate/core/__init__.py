@@ -1,1 +1,1 @@
-"""What all other folders share: errors, random streams, trees, messages, the `Node` interface, the registry."""
+"""Basics shared by all packages: errors, random streams, trees, messages, the `Node` interface, the registry."""

@@ -1,7 +1,7 @@
-"""The arithmetic class of a machine: machines of one class round equally, so that equal programs give equal bits.
+"""A fingerprint of a machine's floating-point rounding, called its arithmetic class.
 
-Libraries choose other instructions on other processors, and with them another order of additions. What they have chosen
-shows in a short calculation.
+Machines of the same class round identically, so the same program gives bit-identical results. Libraries pick different
+instructions on different processors, which changes the order of additions. A short calculation reveals their choice.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from torch import Tensor
 from torch.nn import functional
 
 _SHAPES = ((32, 64, 10), (1, 100, 100), (32, 64, 64), (7, 513, 33), (96, 331, 127), (128, 1000, 200))
-"""Of matrix products: for small and thin ones, libraries have other ways."""
+"""Shapes (rows, inner, columns) of the matrix products; libraries use other kernels for small and thin matrices."""
 
 
 @cache
 def arithmetic_class(device: str = "cpu") -> str:
-    """Return a digest of the results of a short calculation on one thread, which takes some milliseconds."""
+    """Return a fingerprint of a device's rounding, from a single-threaded calculation of a few milliseconds."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -29,6 +29,7 @@ def arithmetic_class(device: str = "cpu") -> str:
 
 
 def _computed(device: str) -> str:
+    """Run fixed matrix products, reductions and a convolution on a device, and return a hash of the results."""
     generator, results = torch.Generator().manual_seed(0), list[Tensor]()
     for rows, inner, columns in _SHAPES:
         x, w = (torch.randn(*shape, generator=generator).to(device) for shape in ((rows, inner), (inner, columns)))

@@ -1,7 +1,7 @@
-"""Ready recipes, clusters and examples, wherever Quorate is installed.
+"""Locate the ready-made recipes, clusters and examples that ship with Quorate.
 
 A wheel holds them in `quorate/bundled/` (see `setup.py`). In a checkout, and in an editable install, they are the
-folders beside the package.
+folders next to the package.
 """
 
 from __future__ import annotations
@@ -15,35 +15,35 @@ _PACKAGE = Path(__file__).parent.parent
 
 
 def folder(kind: str) -> Path:
-    """Return the folder of all ready "recipes", "clusters" or "examples"."""
+    """Return the folder of the bundled "recipes", "clusters" or "examples"."""
     in_wheel = _PACKAGE / "bundled" / kind
     return in_wheel if in_wheel.is_dir() else _PACKAGE.parent / kind
 
 
 def recipes() -> dict[str, Path]:
-    """Return the files of all ready recipes by name: `first_run`, `federated/fed_avg`."""
+    """Return the paths of all bundled recipes by name, e.g. `first_run`, `federated/fed_avg`."""
     return _files("recipes")
 
 
 def recipe(name: str | Path) -> Path:
-    """Return the file of a ready recipe.
+    """Return the path of a bundled recipe.
 
     Args:
-        name: as in `recipes()`; `.toml` may follow, and `recipes/` precede it.
+        name: a key of `recipes()`, optionally with the prefix `recipes/` and the suffix `.toml`.
 
     Raises:
-        RecipeError: if there is none of that name.
+        RecipeError: if there is no recipe of that name.
     """
     return _find("recipe", name)
 
 
 def cluster(name: str | Path) -> Path:
-    """Return the file of a ready cluster, e.g. `mixed`; see `recipe`."""
+    """Return the path of a bundled cluster file, e.g. `mixed`; see `recipe`."""
     return _find("cluster", name)
 
 
 def file_or_ready(what: Literal["recipe", "cluster"], path: Path) -> Path:
-    """Return a path of the user's if there is such a file, else the ready file of that name.
+    """Return the user's path if that file exists, otherwise the bundled recipe or cluster of that name.
 
     Raises:
         RecipeError: if there is neither.
@@ -54,11 +54,13 @@ def file_or_ready(what: Literal["recipe", "cluster"], path: Path) -> Path:
 
 
 def _files(kind: str) -> dict[str, Path]:
+    """Return the bundled TOML files of a kind ("recipes" or "clusters") by name."""
     place = folder(kind)
     return {path.relative_to(place).with_suffix("").as_posix(): path for path in sorted(place.rglob("*.toml"))}
 
 
 def _find(what: str, name: str | Path) -> Path:
+    """Return the path of a bundled recipe or cluster, or raise an error that suggests a similar name."""
     files, short = _files(f"{what}s"), Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml")
     if short not in files:
         same = [each for each in files if each.rpartition("/")[2] == short.rpartition("/")[2]]

@@ -34,12 +34,12 @@ _MISSHAPEN = (LookupError, ValueError, TypeError, AttributeError, RecursionError
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The state at the end of a step.
+    """The training state at the end of a step.
 
     Args:
-        step: steps done.
+        step: number of completed steps.
         shared: state that is equal on all ranks.
-        own: state by rank.
+        own: each rank's own state, by rank.
         facts: JSON values by writer, e.g. clocks and sums of the trace.
     """
 
@@ -50,7 +50,7 @@ class Checkpoint:
 
 
 def path_of(folder: Path, step: int, writer: int, writers: int) -> Path:
-    """Return the path of a writer's file of a step."""
+    """Return the path of one writer's checkpoint file for a step."""
     return folder / f"step-{step:08d}.{writer}-of-{writers}.safetensors"
 
 
@@ -66,14 +66,14 @@ def write(
     with_shared: bool | None = None,
     complete: Callable[[int], int] | None = None,
 ) -> None:
-    """Write one writer's file, and remove this writer's files that are older than the last two complete checkpoints.
+    """Write one writer's checkpoint file, and delete its files older than the last two complete checkpoints.
 
     Args:
         own: the state of this writer's ranks.
-        facts: JSON values.
-        with_shared: whether this file holds the shared state; None: if it is the first writer's.
-        complete: is called with the step when its file exists, and returns the last step of which all writers have
-            their files; None: they all write to this folder.
+        facts: JSON values to store in the file's metadata.
+        with_shared: whether this file holds the shared state; None: only if this is the first writer.
+        complete: callback that is called with the step once the file exists, and returns the last step that all writers
+            have saved; None: all writers write to this folder.
     """
     tensors: dict[str, Tensor] = {}
     same: dict[str, str] = {}
@@ -101,6 +101,7 @@ def write(
 
 
 def _remove_old(folder: Path, writer: int, writers: int, complete: Sequence[int]) -> None:
+    """Delete a writer's files that are older than the last two of the `complete` steps."""
     if len(complete) >= _KEPT:  # older files belong to an incomplete checkpoint, or to one too many
         for step in {int(match[1]) for match in _matches(folder)}:
             if step < complete[-_KEPT]:
@@ -108,11 +109,12 @@ def _remove_old(folder: Path, writer: int, writers: int, complete: Sequence[int]
 
 
 def _matches(folder: Path) -> list[re.Match[str]]:
+    """Return a regex match (step, writer, writers) for each checkpoint file in a folder."""
     return [match for match in (_NAME.fullmatch(path.name) for path in folder.glob("step-*")) if match]
 
 
 def steps(folder: Path, writers: int) -> list[int]:
-    """Return the steps with a complete checkpoint of so many writers, in ascending order."""
+    """Return the steps that have a checkpoint file from all `writers` writers, in ascending order."""
     written: dict[int, int] = {}
     for match in _matches(folder):
         if int(match[3]) == writers:
@@ -126,7 +128,7 @@ def steps_of(folder: Path, writer: int, writers: int) -> list[int]:
 
 
 def files(folder: Path, writers: int) -> set[tuple[int, int]]:
-    """Return (step, writer) of each file that is here, of checkpoints with so many writers."""
+    """Return (step, writer) for each file in the folder that belongs to a checkpoint with `writers` writers."""
     return {(int(match[1]), int(match[2])) for match in _matches(folder) if int(match[3]) == writers}
 
 
@@ -141,10 +143,11 @@ def latest(folder: Path, writers: int) -> Checkpoint | None:
 
 
 def available(folder: Path, writers: int) -> Checkpoint | None:
-    """Read the last checkpoint of which some files may be missing; None if none here holds the shared state.
+    """Read the last complete checkpoint, or else the last partial one that includes the shared state.
 
     Returns:
-        `own` and `facts` are those of the writers whose files are here.
+        The checkpoint, or None if no file holds the shared state. `own` and `facts` cover only the writers whose files
+        are in the folder.
     """
     if (complete := latest(folder, writers)) is not None:
         return complete
@@ -162,7 +165,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
     """Read a checkpoint.
 
     Args:
-        only: a writer; then only its file is read, which may not hold the shared state.
+        only: index of the only writer whose file is read; that file may lack the shared state.
 
     Raises:
         QuorateError: naming the file that is cut short or damaged.
@@ -177,7 +180,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
             metadata = json.loads(texts["quorate"])
             held |= {name: held[origin] for name, origin in dict(metadata["same"]).items()}
             if (metadata["step"], metadata["writer"], metadata["writers"]) != (step, writer, writers):
-                raise ValueError("it is of another step or writer")
+                raise ValueError("it belongs to another step or writer")
             facts.append(dict(metadata["facts"]))
             _divide(held, shared, own)
         except (SafetensorError, OSError, *_MISSHAPEN) as error:
@@ -189,7 +192,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
 
 
 def _divide(held: Mapping[str, Tensor], shared: dict[str, Tensor | Tree], own: dict[int, Tree]) -> None:
-    """Divide one file's tensors into the shared state and the state of its ranks."""
+    """Sort one file's tensors into the shared state and the per-rank state, updating both dicts in place."""
     equal: dict[str, Tensor] = {}
     by_rank: dict[int, dict[str, Tensor]] = {}
     for name, tensor in held.items():

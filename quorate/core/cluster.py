@@ -1,4 +1,4 @@
-"""The described cluster, by which a simulation measures time: each machine's speed, links and failures.
+"""The description of a cluster, from which a simulation computes time: machine speeds, links and failures.
 
 All links meet in one switch: a message from a to b uses a's uplink and b's downlink, and arrives after the sum of both
 latencies. Machines of a site meet in a switch of their own, and share the site's link to all others.
@@ -27,7 +27,7 @@ Rank = Annotated[int, Field(ge=0)]
 
 
 class Ranks(tuple[int, ...]):
-    """Numbers of machines; whether one is among many is known without a search."""
+    """A tuple of machine ranks with a constant-time membership test."""
 
     @cached_property
     def _members(self) -> frozenset[int]:
@@ -38,14 +38,14 @@ class Ranks(tuple[int, ...]):
 
 
 class Distribution(BaseModel):
-    """A random number of seconds per sample.
+    """A probability distribution of the compute time per sample, in seconds.
 
     Args:
         name: "lognormal" (`median` and `sigma`), "exponential" (`median`), or "uniform" (from `low` to `high`).
-        median: of "lognormal" and "exponential".
-        sigma: standard deviation of the logarithm, of "lognormal".
-        low: smallest value, of "uniform".
-        high: largest value, of "uniform".
+        median: median of the "lognormal" and "exponential" distributions.
+        sigma: standard deviation of the logarithm, for "lognormal".
+        low: smallest value, for "uniform".
+        high: largest value, for "uniform".
         drawn: "node": once for each worker, so that some are slower than others; "step": anew for every computation.
     """
 
@@ -59,7 +59,7 @@ class Distribution(BaseModel):
     drawn: Literal["node", "step"] = "node"
 
     def draw(self, rand: Rand) -> float:
-        """Return seconds per sample."""
+        """Draw a compute time per sample, in seconds."""
         import random
 
         source = random.Random(rand.seed)
@@ -71,10 +71,10 @@ class Distribution(BaseModel):
 
 
 class Exceptional(StoredAsBefore):
-    """Machines that differ from the others; what is not given is as on these.
+    """Overrides for machines that differ from the rest; unset fields keep the cluster's values.
 
     Args:
-        ranks: of the machines.
+        ranks: ranks of the machines that the overrides apply to.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -95,12 +95,13 @@ class Exceptional(StoredAsBefore):
 
 
 class Site(BaseModel):
-    """Machines with fast links between them, which share a link to all others.
+    """A group of machines with fast links between them, which share one link to the rest of the cluster.
 
     Args:
-        ranks: of the machines.
-        uplink: bytes per second that they can send to others together; without it, only their own links count.
-        downlink: bytes per second that they can receive from others together.
+        ranks: ranks of the site's machines.
+        uplink: total bytes per second that the site can send to other machines; if unset, only the machines' own links
+            limit it.
+        downlink: total bytes per second that the site can receive from other machines.
         latency: seconds that this link adds to a message, one way.
     """
 
@@ -113,17 +114,17 @@ class Site(BaseModel):
 
 
 class Event(BaseModel):
-    """A fault of some machines, or their return.
+    """A simulated fault of some machines, or their return to the run.
 
     Args:
-        at: seconds of the run's clock.
+        at: start time, in seconds on the run's clock.
         kind: "pause": they compute nothing for a while; "slow": computing takes `factor` times as long; "crash": they
             fail, and messages from and to them are lost; "join": they join, or rejoin; "cut": a network partition,
             no message travels between them and the others.
-        ranks: the machines, by their ranks when none has failed.
-        lasts: seconds; needed for "pause" and "slow"; a "cut" without it lasts for ever.
-        factor: how many times as long computing takes; of "slow".
-        others: of "cut": the other side of the partition; all other ranks if not given.
+        ranks: the affected machines, by their original ranks (before any failure).
+        lasts: duration in seconds; required for "pause" and "slow"; a "cut" without it is permanent.
+        factor: slowdown factor of computation, for "slow".
+        others: ranks on the other side of a "cut"; all other ranks if not given.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -142,11 +143,11 @@ class Event(BaseModel):
         if self.kind in ("crash", "join") and self.lasts is not None:
             raise ValueError(f'a {self.kind} has no `lasts`; an event of the kind "join" brings a rank back')
         if self.kind == "slow" and self.factor is None:
-            raise ValueError("a slow needs `factor`, how many times as long computing takes, e.g. factor = 3.0")
+            raise ValueError('a "slow" event needs `factor`, the slowdown of computation, e.g. factor = 3.0')
         if self.kind != "slow" and self.factor is not None:
-            raise ValueError(f'a {self.kind} has no `factor`; "slow" has one')
+            raise ValueError(f'a {self.kind} has no `factor`; only a "slow" event has one')
         if self.kind != "cut" and self.others is not None:
-            raise ValueError(f'a {self.kind} has no `others`; "cut" has them')
+            raise ValueError(f'a {self.kind} has no `others`; only a "cut" event has them')
         named = self.ranks + (self.others or ())
         if len(set(named)) < len(named):
             twice = next(rank for rank in named if named.count(rank) > 1)
@@ -155,7 +156,7 @@ class Event(BaseModel):
 
     @property
     def until(self) -> float:
-        """The seconds at which it ends; inf if it lasts for ever."""
+        """The end time in seconds; inf if the event is permanent."""
         return inf if self.lasts is None else self.at + self.lasts
 
 
@@ -163,29 +164,29 @@ class Cluster(StoredAsBefore):
     """Machines, links and faults.
 
     Args:
-        seconds_per_sample: computing time; a number, a distribution, or "measured": the time that this machine takes,
-            times `measured_factor`; then the clock, but nothing else, differs from run to run.
-        measured_factor: how many times as long as this machine the simulated ones take, if the time is "measured".
+        seconds_per_sample: compute time per sample: a number, a distribution, or "measured" (the real time on this
+            machine times `measured_factor`; then the clock, but nothing else, differs from run to run).
+        measured_factor: slowdown of the simulated machines relative to this one, if the time is "measured".
         transport: "ideal": a message takes the time of its bytes and one latency; "gloo": as measured with gloo on TCP.
         uplink: bytes per second a node can send.
         downlink: bytes per second a node can receive.
-        latency: seconds from a node to the switch, so that a message between two takes twice as long.
-        encoding: how many times as long as a core of an AMD EPYC server a machine takes to encode and decode updates;
-            without it, they take no time.
-        overhead: seconds of the processor for each message that a worker sends directly to another one (the overhead of
-            the LogP model); `transport` adds its own.
-        memory: bytes of a machine, which clients of a federation report to their server; None: they do not report it.
+        latency: seconds from a node to the switch, so a message between two nodes takes twice as long.
+        encoding: time to encode and decode updates, relative to one core of an AMD EPYC server; if unset, both take no
+            time.
+        overhead: CPU seconds for each message that a worker sends directly to another worker (the overhead of the LogP
+            model); `transport` adds its own.
+        memory: a machine's memory in bytes, which a federation's clients report to their server; None: not reported.
         node: machines that differ from the others.
         site: machines with fast links between them and slower ones to the others.
         event: faults of machines and links, in simulations.
         detection: seconds until the other workers detect that one has crashed or is cut off.
-        regroup: seconds that the others need to restart, beside the time for copying the state.
-        watts: power of a machine, { idle, busy }: while it waits and while it computes; { idle = 0.74, busy = 3.5 } if
-            not given, a virtual core's.
-        joules_per_gb: energy of the network for a gigabyte; 3600 if not given.
-        price: { kwh, hour, gb }: of a kilowatt-hour, of an hour of a machine, and of a gigabyte that it sends.
-        currency: of the prices, e.g. "EUR"; amounts are printed with it.
-        grams_per_kwh: of CO2 equivalents; 475 if not given, the world's mean.
+        regroup: seconds that the remaining workers need to restart, in addition to the time for copying the state.
+        watts: a machine's power draw, { idle, busy }, while waiting and while computing; { idle = 0.74, busy = 3.5 }
+            (one virtual core) if not given.
+        joules_per_gb: network energy per gigabyte; 3600 if not given.
+        price: prices { kwh, hour, gb } per kilowatt-hour, per machine-hour, and per gigabyte sent.
+        currency: the currency in which amounts are printed, e.g. "EUR".
+        grams_per_kwh: grams of CO2 equivalents per kilowatt-hour; 475, the world average, if not given.
         pue: power usage effectiveness of the data centre; 1 if not given.
     """
 
@@ -217,18 +218,22 @@ class Cluster(StoredAsBefore):
         placed = [rank for site in self.site or () for rank in site.ranks]
         if len(set(placed)) < len(placed):
             twice = next(rank for rank in placed if placed.count(rank) > 1)
-            raise ValueError(f"machine {twice} stands twice in [[cluster.site]]: a machine has one site at most")
+            raise ValueError(
+                f"machine {twice} appears twice in [[cluster.site]]: a machine belongs to at most one site"
+            )
         return self
 
     def of(self, rank: int, field: str) -> Any:
-        """Return a node's value of a field, the last exception that names it first."""
+        """Return a field's value for one machine: the last override that names its rank, or else the cluster's
+        value.
+        """
         for exception in reversed(self.node):
             if rank in exception.ranks and getattr(exception, field) is not None:
                 return getattr(exception, field)
         return getattr(self, field)
 
     def speed(self, rank: int, rand: Rand) -> Callable[[int, int], float]:
-        """Return a node's seconds per sample as a function of the step, and of its computations before in the step."""
+        """Return a function from (step, index of the computation within the step) to a node's seconds per sample."""
         given = self.of(rank, "seconds_per_sample")
         if isinstance(given, Distribution):
             if given.drawn == "step":
@@ -239,7 +244,7 @@ class Cluster(StoredAsBefore):
 
 
 def without_units(cluster: Cluster) -> list[str]:
-    """Return a sentence on each value that is so slow that its unit was probably forgotten."""
+    """Return a warning for each rate or time that is so slow that its unit was probably forgotten."""
     found = []
     for machine in (cluster, *cluster.node):
         for key, example in (("uplink", "100 Mbit/s"), ("downlink", "100 Mbit/s")):
@@ -254,14 +259,14 @@ def without_units(cluster: Cluster) -> list[str]:
 
 
 def sites_among(cluster: Cluster, ranks: Sequence[int]) -> tuple[Site, ...]:
-    """Return the sites of some machines, which are numbered anew in the given order."""
+    """Return the sites restricted to the given machines, with ranks renumbered in the given order."""
     places = {rank: place for place, rank in enumerate(ranks)}
     found = [(site, tuple(places[rank] for rank in site.ranks if rank in places)) for site in cluster.site or ()]
     return tuple(site.model_copy(update={"ranks": kept}) for site, kept in found if kept)
 
 
 def by_machine(cluster: Cluster, size: int, field: str) -> list[Any]:
-    """Return a field's value on each of the first `size` machines; see `Cluster.of`."""
+    """Return a field's value for each of the first `size` machines, with their overrides applied."""
     values = [getattr(cluster, field)] * size
     for exception in cluster.node:
         value = getattr(exception, field)

@@ -1,4 +1,4 @@
-"""Times of computations: a GPU computes in the background, so that functions return before it has done their work."""
+"""Timing of computations on a device. GPUs run asynchronously, so calls return before the work is done."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import time
 import torch
 
 Mark = float | torch.cuda.Event
-"""A point in a device's work."""
+"""A timestamp in a device's work: a `perf_counter` value or a CUDA event."""
 
 
 def mark(device: torch.device) -> Mark:
-    """Return the point at which a device has done all that it was given so far."""
+    """Return a timestamp for the moment when a device has finished all work queued so far."""
     if device.type != "cuda":
         return time.perf_counter()
     event = torch.cuda.Event(enable_timing=True)
@@ -20,7 +20,7 @@ def mark(device: torch.device) -> Mark:
 
 
 def seconds_between(start: Mark, end: Mark) -> float:
-    """Return the seconds between two points of one device, once it has reached both."""
+    """Return the seconds between two timestamps of one device, waiting until it has reached both."""
     if isinstance(start, float) or isinstance(end, float):
         return float(end) - float(start)  # type: ignore[arg-type]
     end.synchronize()
@@ -28,7 +28,7 @@ def seconds_between(start: Mark, end: Mark) -> float:
 
 
 def finish(device: torch.device) -> None:
-    """Wait until a device has done what it was given; communication may go on."""
+    """Wait until a device has finished its queued computations; communication may still be running."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
     elif device.type == "mps":

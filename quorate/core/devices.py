@@ -17,10 +17,10 @@ NAMES = "cpu|auto|mps|cuda(?::(?:0|[1-9][0-9]{0,3}))?"
 
 
 def check_options(device: str | None, threads: int | None) -> None:
-    """Refuse a device or a number of threads that no machine has; None stands for the default.
+    """Validate the form of a device name and a thread count; None means the default.
 
     Raises:
-        RecipeError: with the values that are possible.
+        RecipeError: if a value is invalid; the message lists the accepted ones.
     """
     if device is not None and not re.fullmatch(NAMES, device):
         raise RecipeError(f"--device takes cpu, cuda, cuda:N, mps or auto; got `{device}`", "--device cuda")
@@ -40,7 +40,7 @@ def resolve_device(device: str | None, option: str = "--device {}") -> str:
 
     Args:
         device: The name; "auto" selects the first CUDA device if there is one, and None the CPU.
-        option: The form in which the user has given it, for messages.
+        option: Template of the option as the user typed it, for error messages.
 
     Raises:
         RecipeError: if this machine has no such device.
@@ -52,7 +52,7 @@ def resolve_device(device: str | None, option: str = "--device {}") -> str:
         import torch
 
         if not torch.backends.mps.is_available():
-            problem = "but PyTorch finds no GPU of Apple on this machine"
+            problem = "but PyTorch finds no Apple GPU on this machine"
             raise RecipeError(f"`{option.format(device)}` is given, {problem}", option.format("cpu"))
         return device
     gpus, index = count_gpus(), int(device.partition(":")[2] or 0)
@@ -67,10 +67,10 @@ def resolve_device(device: str | None, option: str = "--device {}") -> str:
 
 
 def describe_unused_gpu(option: str = "--device {}") -> list[str]:
-    """Return the hint for a user who has named no device; [] if this machine has no CUDA device.
+    """Return a hint that a GPU is available, for a user who chose no device; [] without a CUDA device.
 
     Args:
-        option: The form in which the user can name one.
+        option: Template of the option that selects a device.
     """
     return [f"computing on the CPU; this machine has a GPU, which {option.format('cuda')} uses"] if count_gpus() else []
 
@@ -85,7 +85,7 @@ def move_model(model: nn.Module, device: Device | str) -> None:
 
     dtypes = {each.dtype for each in (*model.parameters(), *model.buffers())}
     if torch.device(device).type == "mps" and dtypes & {torch.float64, torch.complex128}:
-        raise RecipeError("the model has tensors of float64, which Apple's GPU (mps) lacks", "--device cpu")
+        raise RecipeError("the model has float64 tensors, which Apple's GPU (mps) does not support", "--device cpu")
     try:
         model.to(device)
     except torch.OutOfMemoryError as error:

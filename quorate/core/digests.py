@@ -1,4 +1,4 @@
-"""Digests of tensors and of JSON values: 32 bytes, equal only if the values are equal to the bit."""
+"""SHA-256 digests of tensors and JSON values: 32 bytes, equal only if the values are bit-identical."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def digest_of(tensor: Tensor) -> bytes:
     """Return the SHA-256 digest of a tensor's dtype, shape and bits, in little-endian order.
 
     Args:
-        tensor: of any shape and dtype; it is copied to the CPU in pieces. 0.0 and -0.0 differ.
+        tensor: a tensor of any shape and dtype; it is copied to the CPU in chunks. 0.0 and -0.0 differ.
     """
     hashed = hashlib.sha256(described((tensor,)).encode())
     for piece in iterate_bytes(tensor):

@@ -1,4 +1,4 @@
-"""What the energy of a machine depends on, as [cluster] describes it, and the values that apply where it says nothing.
+"""The energy and cost settings of [cluster], and their defaults.
 
 The sources of the defaults are Cloud Carbon Footprint, "Methodology", appendix I, and CodeCarbon, "Methodology".
 """
@@ -23,12 +23,12 @@ def _short_name(text: str) -> str:
 Currency = Annotated[str, AfterValidator(_short_name)]
 
 KEYS = ("watts", "joules_per_gb", "price", "grams_per_kwh", "pue")
-"""Of [cluster] and its nodes."""
+"""The energy and cost keys of [cluster] and of its nodes."""
 _LATER = (*KEYS, "encoding", "overhead", "currency", "site")
 
 
 class Power(BaseModel):
-    """The power of a machine.
+    """The power draw of a machine.
 
     Args:
         idle: watts while it waits.
@@ -43,7 +43,7 @@ class Power(BaseModel):
     @model_validator(mode="after")
     def _grows(self) -> Power:
         if self.busy < self.idle:
-            raise ValueError(f"a machine takes at least as much while `busy` as while `idle`, {self.idle:g} W")
+            raise ValueError(f"the `busy` power must be at least the `idle` power, {self.idle:g} W")
         return self
 
 
@@ -51,9 +51,9 @@ class Price(BaseModel):
     """Prices of a machine, in the `currency` of [cluster].
 
     Args:
-        kwh: of a kilowatt-hour.
-        hour: of an hour in which it takes part in the run, as its rent.
-        gb: of a gigabyte that it sends.
+        kwh: price per kilowatt-hour.
+        hour: price per hour in which the machine takes part in the run, i.e. its rent.
+        gb: price per gigabyte sent.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -64,17 +64,17 @@ class Price(BaseModel):
 
 
 POWER = Power(idle=0.74, busy=3.5)
-"""Of a virtual core at Amazon Web Services, in the mean (Cloud Carbon Footprint)."""
+"""Average power draw of a virtual core at Amazon Web Services (Cloud Carbon Footprint)."""
 JOULES_PER_GB = 3600.0
-"""Of the network: 0.001 kWh a gigabyte, as between data centres (Cloud Carbon Footprint)."""
+"""Network energy: 0.001 kWh per gigabyte, as between data centres (Cloud Carbon Footprint)."""
 GRAMS_PER_KWH = 475.0
-"""Of CO2 equivalents: the mean of the world's electricity (CodeCarbon)."""
+"""Grams of CO2 equivalents per kWh: the world average for electricity (CodeCarbon)."""
 PUE = 1.0
-"""Power usage effectiveness, of a machine without cooling of its own; Amazon's is 1.135 (Cloud Carbon Footprint)."""
+"""Power usage effectiveness of a machine without its own cooling; Amazon's is 1.135 (Cloud Carbon Footprint)."""
 
 
 class StoredAsBefore(BaseModel):
-    """Settings that are stored without later keys that are not given: hashes of older versions lack them."""
+    """Base of settings that omit unset newer keys when serialized, so that hashes match those of older versions."""
 
     @model_serializer(mode="wrap")
     def _without_unknown(self, write: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
 
 
 class QuorateError(Exception):
-    """An error that a user can correct; the message has the problem, its place, and what is accepted.
+    """An error that a user can correct; the message says what is wrong, where, and what is accepted.
 
     Args:
         problem: one sentence in the user's words, with the given value.
@@ -29,7 +29,7 @@ class QuorateError(Exception):
     """
 
     public_problem: str | None = None
-    """The text that a client sends to its server in place of a problem that may quote its data."""
+    """The text that a client sends to its server instead of `problem`, which may quote the client's data."""
 
     def __init__(self, problem: str, hint: str | None = None) -> None:
         self.problem, self.hint = problem, hint
@@ -40,14 +40,14 @@ class QuorateError(Exception):
 
 
 def format_error(error: QuorateError) -> str:
-    """Return an error as commands print it; no further line of its problem can pass for a message of its own."""
+    """Format an error as commands print it, escaped so that no line of its text can pose as a separate message."""
     problem = escape_controls(error.problem)
     text = str(error).replace(problem, escape_paragraph(problem), 1)
     return escape_controls("\n".join([f"error: {text}", *getattr(error, "__notes__", [])]))
 
 
 class QuorateWarning(UserWarning):
-    """A warning about what a user has written; commands print its message alone."""
+    """A warning about the user's input or code; commands print only its message."""
 
     def __str__(self) -> str:
         return escape_controls(super().__str__())
@@ -62,7 +62,7 @@ class DataError(QuorateError):
 
 
 class MissingFile(DataError):
-    """The data folder does not hold a file, or none was given."""
+    """A file is not in the data folder, or no data folder was given."""
 
 
 class RunError(QuorateError):
@@ -70,7 +70,7 @@ class RunError(QuorateError):
 
 
 class Forbidden(RunError):
-    """A rule forbids what was asked for, so that asking again is of no use."""
+    """A rule forbids the request, so retrying is pointless."""
 
 
 class Stopped(RunError):
@@ -78,7 +78,7 @@ class Stopped(RunError):
 
 
 NOT_FINITE = "lower the learning rate, and look for NaN or huge values in the data"
-"""The hint of errors about losses and updates that are not finite."""
+"""The hint for errors about non-finite losses and updates."""
 
 
 def without_quotes(key: str, value: object) -> str | None:
@@ -88,7 +88,7 @@ def without_quotes(key: str, value: object) -> str | None:
 
 
 def nearest(given: str, known: Iterable[str]) -> str | None:
-    """Return the known name that is close to the given one, or alone begins with it; None if there is none."""
+    """Return the known name that is closest to the given one, or the only one with it as a prefix; else None."""
     names, typed = {name.lower(): name for name in sorted(known)}, given.lower().replace("-", "_")
     close = difflib.get_close_matches(typed, names, n=1, cutoff=0.6)
     longer = [name for name in names if name.startswith(f"{typed}_")]

@@ -39,13 +39,13 @@ EXTRAS = {
 
 
 def require(what: str, *packages: str) -> None:
-    """Refuse what needs optional packages that are not installed.
+    """Raise an error unless the given optional packages are installed.
 
     Args:
-        what: in the plural, for the message.
+        what: name of the feature that needs them, in the plural, for the message.
 
     Raises:
-        RecipeError: naming the missing ones, with the command that installs them.
+        RecipeError: naming the missing packages, with the command that installs them.
     """
     if missing := [name for name in packages if find_spec(name) is None]:
         raise RecipeError(f"{what} need {' and '.join(missing)}", installation(missing[0]))

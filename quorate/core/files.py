@@ -1,4 +1,4 @@
-"""Atomic writes: a reader, or a run resumed after a crash, sees a complete file or none. Reads of untrusted files."""
+"""Atomic writes, so that a reader or a resumed run sees a complete file or none, and reads of untrusted files."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from typing import Any
 from quorate.core import limits
 from quorate.core.errors import DataError, RunError
 
-_MOST_BITS = 1000  # of a whole number; a larger one is no float, and may be too long to print
-_PIPE_MILLISECONDS = 1000  # in which a writer has to open a pipe
+_MOST_BITS = 1000  # of an integer; a larger one overflows a float, and may be too long to print
+_PIPE_MILLISECONDS = 1000  # timeout for a writer to open a pipe
 _UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)  # by a file system, such as one on the network
 _STRING_OR_COMMENT = re.compile(
     r'"{3}(?:[^"\\]++|\\[\s\S]|"(?!""))*+"{0,5}|"(?:[^"\\\n]++|\\.)*+"?'
@@ -48,16 +48,16 @@ class WriteError(RunError, OSError):
 
 
 def typed(path: Path | str) -> str:
-    """Return a path as it is typed in a shell: with quotation marks if it has blanks."""
+    """Return a path for use in a shell command, quoted if it contains spaces or special characters."""
     return shlex.quote(str(path)) if re.search(r"[^\w@%+=:,./-]", str(path)) else str(path)
 
 
 def write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], private: bool = False) -> None:
-    """Write a file next to its place, flush it to the disk, and move it into place.
+    """Write a temporary file in the same folder, flush it to disk, and rename it to `path`.
 
     Args:
-        content: the file's bytes, or pieces of them.
-        private: only its owner can ever read it.
+        content: the file's bytes, or an iterable of chunks.
+        private: whether only the owner may read the file, from its creation on.
 
     Raises:
         WriteError: if that is not possible; the file stays as it was.
@@ -86,7 +86,7 @@ def _write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview],
 
 
 def sync_descriptor(descriptor: int, data_only: bool = False) -> None:
-    """Wait until an open file is on the disk.
+    """Flush an open file to disk, and wait until that is done.
 
     On macOS, `fsync` leaves the data in the drive's cache, and only `F_FULLFSYNC` writes them (`man 2 fsync`).
 
@@ -105,7 +105,7 @@ def sync_descriptor(descriptor: int, data_only: bool = False) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Wait until a folder's entries are on the disk."""
+    """Flush a folder's entries to disk, and wait until that is done."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         sync_descriptor(descriptor)
@@ -114,11 +114,12 @@ def sync_folder(folder: Path) -> None:
 
 
 def to_json(value: Any, indent: int | None = None) -> str:
-    """Return a value as JSON, with null for NaN and infinity, which RFC 8259 does not know."""
+    """Serialize a value as JSON, with null for NaN and infinity, which RFC 8259 does not allow."""
     return json.dumps(_finite(value), indent=indent, allow_nan=False)
 
 
 def _finite(value: Any) -> Any:
+    """Return a copy of a nested value with NaN and infinity replaced by None."""
     if isinstance(value, float):
         return value if isfinite(value) else None
     if isinstance(value, Mapping):
@@ -139,9 +140,9 @@ def read_bounded(path: Path, most: int, what: str, links: bool = False) -> bytes
     """Read a small file from an untrusted source.
 
     Args:
-        most: the largest number of bytes; no more are read.
+        most: size limit in bytes; no more are read.
         what: the kind of file, for the message, e.g. "key".
-        links: follow a symbolic link; in an untrusted folder it could lead anywhere.
+        links: whether to follow a symbolic link; in an untrusted folder it could lead anywhere.
 
     Raises:
         DataError: if it is missing, too long, or no regular file, e.g. a pipe, on which reading would block.
@@ -151,7 +152,7 @@ def read_bounded(path: Path, most: int, what: str, links: bool = False) -> bytes
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | more)) as file:
             facts = os.fstat(file.fileno())
             if not stat.S_ISREG(facts.st_mode):
-                raise DataError(f"`{path}` is no regular file")
+                raise DataError(f"`{path}` is not a regular file")
             content = file.read(min(most, facts.st_size) + 1)  # which allocates so much memory
     except FileNotFoundError as error:
         raise DataError(f"there is no file `{path}`") from error
@@ -178,7 +179,7 @@ def read_text(path: Path) -> str:
 
 
 def _read_limited(path: Path) -> bytes:
-    """Read a file, a device or a pipe, as shells make it for `<(command)`, up to the limit of TOML files."""
+    """Read a file, a device or a pipe (such as a shell's `<(command)`), up to the size limit for TOML files."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         is_pipe = stat.S_ISFIFO(os.fstat(file.fileno()).st_mode)
         if is_pipe:
@@ -191,14 +192,14 @@ def _read_limited(path: Path) -> bytes:
         raise DataError(f"`{path}` is a pipe to which nothing is written", "give the path of a file")
     if len(content) > limits.TOML_BYTES:
         raise DataError(
-            f"`{path}` has more than {limits.TOML_BYTES:,} bytes, too many for a file of settings",
+            f"`{path}` has more than {limits.TOML_BYTES:,} bytes, too many for a settings file",
             "give the path of a TOML file",
         )
     return content
 
 
 def parsed_toml(text: str) -> dict[str, Any]:
-    """Return the tables of a TOML text.
+    """Parse TOML text into a dict, with limits on its size and depth.
 
     Raises:
         tomllib.TOMLDecodeError: if it is not valid, or has more keys or levels than the limits allow.
@@ -223,7 +224,7 @@ def parsed_toml(text: str) -> dict[str, Any]:
 
 
 def _require_keys(bare: str) -> None:
-    """Refuse a TOML text, without its strings and comments, whose keys would take `tomllib` long or much memory."""
+    """Reject TOML text (stripped of strings and comments) whose keys would cost `tomllib` too much time or memory."""
     if any(each.count(".") > limits.NESTING for each in _LONG_WORD.findall(bare)):
         raise tomllib.TOMLDecodeError(f"a key has more than {limits.NESTING} parts")
     parts = 0
@@ -233,7 +234,7 @@ def _require_keys(bare: str) -> None:
 
 
 def require_replaceable(path: Path) -> None:
-    """Refuse to write a page, a table or a model over a recipe, or over what a run needs to be resumed or compared.
+    """Raise an error if an output file would overwrite a recipe, or a file needed to resume or compare a run.
 
     Raises:
         RunError: naming the file.
@@ -245,13 +246,13 @@ def require_replaceable(path: Path) -> None:
 
 @contextmanager
 def private_folder(folder: Path, own: Callable[[str], bool] = lambda name: True) -> Iterator[None]:
-    """Create a folder that only its owner can read, and so all files that this process creates meanwhile.
+    """Create a folder that only its owner can read, and make all files created within the context private too.
 
-    Files that are in it already are made private, too.
+    Files that are already in the folder are also made private.
 
     Args:
-        own: whether an entry of the folder serves its purpose, by its name; if others are there, the folder itself may
-            be shared, and keeps its permissions.
+        own: predicate that tells by an entry's name whether it belongs to the caller; if there are other entries, the
+            folder may be shared and keeps its permissions.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     entries = list(folder.iterdir())
@@ -269,7 +270,7 @@ def private_folder(folder: Path, own: Callable[[str], bool] = lambda name: True)
 
 
 def require_private(path: Path) -> None:
-    """Refuse a private key that other users can read.
+    """Raise an error if other users can access a private key file.
 
     Raises:
         DataError: with the command that corrects it.

@@ -1,11 +1,11 @@
-"""The global random generators of torch, NumPy and Python, from which users' scripts draw.
+"""The global random generators of torch, NumPy and Python, which users' scripts draw from.
 
-A script may divide its data at random when it is imported, or in a function. Each process that reads it has to get the
-same data, also when a run is resumed. So a file is imported with seeded generators, and each of its functions for data
-begins with their states after the import.
+A script may split its data at random, at import time or in a function. Every process that loads the script must get the
+same data, also when a run is resumed. So the file is imported with seeded generators, and each of its data functions
+starts from the generator states after the import.
 
-Models draw from torch's generators: on a GPU from its own. `torch.manual_seed` and `torch.random.fork_rng` would
-prepare all GPUs of the machine, also for a run on the CPU.
+Models draw from torch's generators; on a GPU, from that GPU's generator. `torch.manual_seed` and
+`torch.random.fork_rng` are avoided because they would initialize all GPUs of the machine, even for a CPU run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Drawn = Callable[[], bool]
 """Returns whether random numbers have been drawn since the generators were seeded."""
 
 _after = dict[str, tuple[Any, ...]]()
-"""The states after the import of a module, by its name."""
+"""The generator states after each module's import, by module name."""
 
 
 def states() -> tuple[Any, ...]:
@@ -39,7 +39,7 @@ def restore(before: tuple[Any, ...]) -> None:
 
 @contextmanager
 def preserved(device: torch.device | str) -> Iterator[None]:
-    """Restore torch's generators afterwards: the CPU's and, if the device is a GPU, its own."""
+    """Restore torch's CPU generator, and the device's generator if it is a GPU, when the context exits."""
     generators = _torch_generators(device)
     before = [each.get_state() for each in generators]
     try:
@@ -51,7 +51,7 @@ def preserved(device: torch.device | str) -> Iterator[None]:
 
 @contextmanager
 def seeded(seed: int, device: torch.device | str) -> Iterator[Drawn]:
-    """Seed torch's generators for what is computed on a device, and restore them afterwards."""
+    """Seed torch's generators for a device within the context; yield a function that says if they were drawn from."""
     with preserved(device):
         set_seed(seed, device)
         generators = _torch_generators(device)
@@ -61,7 +61,7 @@ def seeded(seed: int, device: torch.device | str) -> Iterator[Drawn]:
 
 @contextmanager
 def all_seeded(seed: int) -> Iterator[None]:
-    """Seed the generators of torch, NumPy and Python with a number of 32 bits, and restore them afterwards."""
+    """Seed the generators of torch, NumPy and Python with a 32-bit seed, and restore them on exit."""
     before = states()
     try:
         with seeded(seed, "cuda" if torch.cuda.is_available() else "cpu"):
@@ -73,13 +73,13 @@ def all_seeded(seed: int) -> Iterator[None]:
 
 
 def set_seed(seed: int, device: torch.device | str) -> None:
-    """Seed torch's generators for what is computed on a device."""
+    """Seed torch's CPU generator, and the device's generator if it is a GPU."""
     for each in _torch_generators(device):
         each.manual_seed(seed)
 
 
 class _MpsGenerator:
-    """The generator of Apple's GPU, for which PyTorch has functions only."""
+    """A `torch.Generator`-like wrapper for Apple's GPU, for which PyTorch offers only functions."""
 
     def get_state(self) -> torch.Tensor:
         return torch.mps.get_rng_state()
@@ -104,7 +104,7 @@ def _torch_generators(device: torch.device | str) -> list[torch.Generator | _Mps
 
 @contextmanager
 def importing(module: str) -> Iterator[None]:
-    """Seed the generators for the import of a module, and restore them afterwards."""
+    """Seed the generators while a module is imported, record their final states, and restore the previous ones."""
     before = states()
     torch.default_generator.manual_seed(0)
     np.random.seed(0)
@@ -118,7 +118,7 @@ def importing(module: str) -> Iterator[None]:
 
 @contextmanager
 def after_import(function: Any) -> Iterator[None]:
-    """Give the generators the states after the import of a function's module, and restore them afterwards."""
+    """Within the context, set the generators to their states just after the function's module was imported."""
     held = _after.get(str(getattr(function, "__module__", "")))
     before = states()
     if held is not None:

@@ -1,4 +1,4 @@
-"""Groups of workers, as communicators of MPI: the part of a group's `Node` that is the same on all engines.
+"""Groups of workers, like MPI communicators: the engine-independent part of a group's `Node`.
 
 Each group has a communication context of its own: a message, or a call of a collective, matches only those of the same
 group, although the tags are the same numbers. So calls of several groups, and of all workers, can't be confused.
@@ -18,18 +18,18 @@ from quorate.core.errors import RunError
 from quorate.core.node import Departed, Node
 
 TAG_STEP = 1 << 21
-"""More than the largest tag of any engine: `tag_offset` returns multiples of it."""
+"""A bound above the largest tag of any engine; `tag_offset` returns multiples of it."""
 _CONTEXTS = (1 << 32) - 1  # so that a tag with its context stays below 2**53, the largest integer of JSON
 
 
 class GroupNode:
-    """A node for some of the ranks, renumbered; all calls but those of communication are its worker's own.
+    """A node for a subset of the ranks, renumbered from 0; all calls except communication go to the worker's node.
 
-    Each engine has a subclass with the communication.
+    Each engine has a subclass that implements the communication.
 
     Args:
-        worker: the node for all ranks.
-        ranks: the members by their numbers in the whole run, from `members`.
+        worker: the worker's node for all ranks.
+        ranks: the members' global ranks, as returned by `members`.
     """
 
     def __init__(self, worker: Node, ranks: tuple[int, ...]) -> None:
@@ -49,12 +49,12 @@ class GroupNode:
         return self._among([self.ranks[rank] for rank in members(self, ranks)])
 
     def renumbered(self, departed: Departed) -> Departed:
-        """Return the departure of a member as one of this group's ranks; the message keeps its number in the run."""
+        """Return a `Departed` error with the member's rank within this group; its message keeps the global rank."""
         return Departed(self.position[departed.rank], departed.why, departed.rank_in_run)
 
 
 def members(node: Node | GroupNode, ranks: Sequence[int]) -> tuple[int, ...]:
-    """Return the ranks for which `node.among` is called.
+    """Validate the ranks passed to `node.among`, and return them as a tuple.
 
     Raises:
         RunError: if there is no such rank, one occurs twice, or the caller's own is not among them.
@@ -79,15 +79,15 @@ def members(node: Node | GroupNode, ranks: Sequence[int]) -> tuple[int, ...]:
 
 
 def rank_in_run(node: Node | GroupNode) -> int:
-    """Return a worker's number in the whole run, for messages."""
+    """Return a worker's global rank, for error messages."""
     return node.ranks[node.rank] if isinstance(node, GroupNode) else node.rank
 
 
 def no_such_rank(node: Node | GroupNode, what: str, rank: int) -> RunError:
-    """Return the error of a message to or from a rank that does not exist.
+    """Build the error for a message to or from a rank that does not exist.
 
     Args:
-        what: e.g. "sends to".
+        what: the action, e.g. "sends to".
     """
     return RunError(
         f"rank {rank_in_run(node)} {what} rank {rank}{_of_group(node)}, but there are {node.size} ranks",
@@ -96,35 +96,38 @@ def no_such_rank(node: Node | GroupNode, what: str, rank: int) -> RunError:
 
 
 def tag_offset(ranks: Sequence[int], others: Mapping[tuple[int, ...], Any]) -> int:
-    """Return what separates a group's messages from all others, where only tags do: a number to add to each tag.
+    """Return the offset to add to each tag of a group, which separates its messages from those of other groups.
 
-    It follows from the ranks, so that all members get the same one without a message.
+    The offset is derived from the ranks, so all members get the same one without communicating.
 
     Args:
-        others: the worker's groups so far, by their ranks.
+        others: the worker's existing groups, by their ranks.
 
     Raises:
-        RunError: if another one has the same number, which happens to one pair of groups in four thousand millions.
+        RunError: if another group has the same offset, which happens for one pair of groups in four billion.
     """
     context = _context(ranks)
     same = next((other for other in others if other != tuple(ranks) and _context(other) == context), None)
     if same is not None:
         raise RunError(
-            f"the groups of ranks {_listed(ranks)} and {_listed(same)} can't be told apart", "list one in another order"
+            f"the groups of ranks {_listed(ranks)} and {_listed(same)} can't be told apart",
+            "list the ranks of one group in another order",
         )
     return context * TAG_STEP
 
 
 def _context(ranks: Sequence[int]) -> int:
+    """Hash a group's ranks to the positive id of its communication context."""
     return 1 + int.from_bytes(blake2b(repr(tuple(ranks)).encode(), digest_size=8).digest(), "big") % _CONTEXTS
 
 
 def _of_group(node: Node | GroupNode) -> str:
+    """Return " of the group of ranks ..." for error messages, or "" if the node is not a group."""
     return f" of the group of ranks {named(node.ranks)}" if isinstance(node, GroupNode) else ""
 
 
 def named(ranks: Sequence[int], most: int = 8) -> str:
-    """Return ranks in words, the first few of many: "0, 2, 4"."""
+    """Format ranks as "0, 2, 4", truncated after `most` entries."""
     return ", ".join(map(str, ranks[:most])) + (", ..." if len(ranks) > most else "")
 
 

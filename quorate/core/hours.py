@@ -1,4 +1,4 @@
-"""The hours of each day in which something happens, by this machine's clock."""
+"""A daily time window, in this machine's local time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _FORM = re.compile(r"(\d\d?)(?::(\d\d))?\s*(?:-|to)\s*(\d\d?)(?::(\d\d))?", re.A
 
 
 class Hours(NamedTuple):
-    """A time of day that begins and ends, maybe after midnight, in seconds from midnight."""
+    """A daily time window, which may span midnight; start and end are in seconds since midnight."""
 
     start: int
     end: int
@@ -21,7 +21,7 @@ class Hours(NamedTuple):
         """Read `20:00-06:00` or `8-18`.
 
         Raises:
-            ValueError: if it has another form, or nothing lies between both times.
+            ValueError: if the text has another form, or the window is empty.
         """
         match = _FORM.fullmatch(text.strip())
         times = [int(each or 0) for each in match.groups()] if match else [99] * 4
@@ -31,12 +31,12 @@ class Hours(NamedTuple):
         return cls(start % _DAY, end % _DAY)
 
     def until_start(self, now: datetime) -> float:
-        """Return the seconds until the next beginning; 0 within the hours."""
+        """Return the seconds until the window next opens; 0 while it is open."""
         to_start, to_end = self._until(now)
         return to_start if to_start < to_end else 0.0
 
     def until_end(self, now: datetime) -> float:
-        """Return the seconds until the next end."""
+        """Return the seconds until the window next closes."""
         return self._until(now)[1]
 
     def _until(self, now: datetime) -> tuple[float, float]:

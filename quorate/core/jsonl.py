@@ -76,7 +76,7 @@ def read_records(path: Path, convert: Callable[[Any], T], problem: str, hint: st
     """Convert each line of a file of JSON lines, for readers that need all of them. A torn last line is ignored.
 
     Args:
-        problem: what the error says about any other invalid line, as it follows "line 7".
+        problem: error text for any other invalid line; it follows e.g. "line 7".
 
     Raises:
         DataError: if the file can't be read, or a line can't be parsed or converted.
@@ -101,6 +101,7 @@ def parsed_lines(text: str) -> list[dict[str, Any]]:
 
 
 def _parse(text: str) -> dict[str, Any] | None:
+    """Parse one line as a JSON object; return None if it is invalid or not an object."""
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):
@@ -109,12 +110,12 @@ def _parse(text: str) -> dict[str, Any] | None:
 
 
 class Metrics:
-    """Writes lines of JSON and TensorBoard events.
+    """Writes a run's metrics as JSON lines and TensorBoard events.
 
     Args:
-        path: of the JSON lines.
-        events: the folder of TensorBoard events; None for none.
-        after: the steps done when a resumed run goes on; later lines are removed.
+        path: path of the JSON lines file.
+        events: folder for TensorBoard events; None to write no events.
+        after: the step from which a run resumes; lines of later steps are removed.
     """
 
     def __init__(self, path: Path, events: Path | None, after: int) -> None:

@@ -24,7 +24,7 @@ class Signer:
     """A private key that signs.
 
     Args:
-        private: 32 bytes.
+        private: the private key, 32 bytes.
     """
 
     def __init__(self, private: bytes) -> None:
@@ -53,7 +53,7 @@ class Unsealer:
     """A private key that decrypts what was encrypted to its public key.
 
     Args:
-        private: 32 bytes; None: create a new key.
+        private: the private key, 32 bytes; None: generate a new key.
     """
 
     def __init__(self, private: bytes | None = None) -> None:
@@ -87,12 +87,12 @@ class Unsealer:
 
 
 def seal(content: bytes, public: bytes, label: bytes, ephemeral: bytes | None = None) -> bytes:
-    """Encrypt a content to a public key; the result is 48 bytes longer.
+    """Encrypt bytes to a public key; the result is 48 bytes longer.
 
     Args:
         label: associated data: the content can only be decrypted with the same label.
-        ephemeral: 32 secret bytes that are used for this content and public key only; equal ones give equal results.
-            None: new random ones.
+        ephemeral: 32 secret bytes to be used for this content and public key only; the same bytes give the same result.
+            None: fresh random bytes.
 
     Raises:
         ValueError: if the public key is invalid.
@@ -109,4 +109,5 @@ SEALED_BYTES = KEY_BYTES + _TAG_BYTES
 
 
 def _cipher_key(shared: bytes, sender: bytes, receiver: bytes) -> bytes:
+    """Derive the symmetric key from an X25519 shared secret and both public keys."""
     return HKDF(SHA256(), KEY_BYTES, None, b"quorate proof sealing" + sender + receiver).derive(shared)

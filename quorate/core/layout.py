@@ -1,12 +1,13 @@
 """The layout of a model's parameters in one flat tensor of shape (d,).
 
-Buffers that training changes, such as the running statistics of batch normalisation, are its last entries: they are
-averaged wherever parameters or gradients are. Their entries of a gradient are the old value minus the new one, and
-optimizers subtract them as they are. Integers and flags travel as numbers, and are rounded where the module gets them.
+Buffers that training changes, such as the running statistics of batch normalisation, come last, and are averaged
+wherever parameters or gradients are. In a gradient, their entries hold the old value minus the new one, which
+optimizers subtract unscaled. Integer and boolean buffers are stored as floats, and rounded when copied back to the
+module.
 
-A parameter that is frozen for good has no place, unless the forward pass changes it: then it counts as a buffer. One
-that is unfrozen at a later step has its place from the start, so that codecs and aggregators see the same shapes in all
-steps: until then, its entries of a gradient are 0.
+A permanently frozen parameter is left out, unless the forward pass changes it: then it counts as a buffer. A parameter
+that is unfrozen at a later step is included from the start, so that codecs and aggregators see the same shapes in all
+steps; until then, its gradient entries are 0.
 """
 
 from __future__ import annotations
@@ -25,18 +26,19 @@ from quorate.core.errors import RecipeError
 
 @dataclass(frozen=True)
 class Layout:
-    """Names, shapes and places of a model's parameters in a flat tensor, in the order of `named_parameters`.
+    """Names, shapes and offsets of a model's parameters in a flat tensor, in the order of `named_parameters`.
 
     Args:
         places: (name, shape, offset) per parameter.
         numel: d, the number of entries of the flat tensor.
-        dtype: of all parameters.
-        buffers: the number of last entries that are buffers.
-        module: that was laid out; None for a part of one.
-        first_steps: (name, first step in which it is trained) per parameter that is frozen before.
-        frozen: names of the parameters that are frozen in a step; None: the layout is that of no step. See `at`.
-        often_unused: names of parameters whose gradient counts as missing if it is 0, since the run's messages don't
-            say whether it is; see `quorate.core.missing_gradients`.
+        dtype: the dtype shared by all parameters.
+        buffers: the number of trailing entries that are buffers.
+        module: the module that was laid out; None for a slice of a layout.
+        first_steps: (name, first step in which it is trained) for each parameter that starts frozen.
+        frozen: names of the parameters that are frozen in this layout's step; None if the layout is not tied to a step.
+            See `at`.
+        often_unused: names of parameters whose all-zero gradient counts as missing, because the run's messages don't
+            mark missing gradients; see `quorate.core.missing_gradients`.
     """
 
     places: tuple[tuple[str, torch.Size, int], ...]
@@ -52,14 +54,14 @@ class Layout:
     def of(
         cls, module: nn.Module, buffers: Collection[str] = (), first_steps: Mapping[str, int] | None = None
     ) -> Layout:
-        """Lay out a module's trainable parameters; one that is shared within the model has one place.
+        """Build the layout of a module's trainable parameters; a tied parameter appears once.
 
         Args:
-            buffers: names of those that training changes.
-            first_steps: of parameters that are unfrozen later, by name.
+            buffers: names of the buffers that training changes.
+            first_steps: the first training step of each parameter that is unfrozen later, by name.
 
         Raises:
-            RecipeError: if there are none, or they differ in dtype.
+            RecipeError: if there is no trainable parameter, or the parameters differ in dtype.
         """
         places, offset, dtypes, later = [], 0, set(), first_steps or {}
         for name, parameter in module.named_parameters():
@@ -80,7 +82,7 @@ class Layout:
         return layout.with_buffers(module, buffers)
 
     def with_buffers(self, module: nn.Module, names: Collection[str]) -> Layout:
-        """Return the layout with some buffers or frozen parameters of the module as its last entries."""
+        """Return the layout with the named buffers or frozen parameters of the module appended."""
         places, offset = list(self.places), self.numel
         trained = {name for name, _, _ in places}
         for name, buffer in (*module.named_buffers(), *module.named_parameters()):
@@ -99,7 +101,7 @@ class Layout:
 
     @cached_property
     def entries(self) -> dict[str, slice]:
-        """The entries of each parameter that has any, by name; without buffers."""
+        """The slice of the flat tensor for each non-empty parameter, by name; without buffers."""
         places = self.parameters.places
         return {name: slice(offset, offset + shape.numel()) for name, shape, offset in places if shape.numel()}
 
@@ -114,7 +116,7 @@ class Layout:
         return {}
 
     def at(self, step: int) -> Layout:
-        """Return the layout of a step, counted from 0, which knows its `frozen` parameters."""
+        """Return the layout for a step (counted from 0), with `frozen` set to the parameters frozen in that step."""
         if not self.first_steps:
             return self
         frozen = frozenset(name for name, first in self.first_steps if step < first)
@@ -133,9 +135,9 @@ class Layout:
         return tuple(slice(offset, offset + shape.numel()) for name, shape, offset in self.places if name in frozen)
 
     def between(self, start: int, stop: int) -> Layout:
-        """Return the layout of the entries from `start` on, before `stop`.
+        """Return the layout of the slice `start:stop` of the flat tensor.
 
-        A parameter of which only some entries are inside has the shape (n,) of these, and the name "name[a:b]".
+        A parameter that lies only partly in the slice gets the flat shape (n,) of that part, and the name "name[a:b]".
         """
         places, first_steps, later, unused = [], [], dict(self.first_steps), set[str]()
         for whole, shape, offset in self.places:
@@ -193,7 +195,7 @@ class Layout:
 
 
 def copy_to_buffer(buffer: Tensor, value: Tensor) -> None:
-    """Copy a value from a flat tensor to a module's buffer, which may hold integers or flags."""
+    """Copy a value from a flat tensor to a module's buffer, rounding it for integer and boolean buffers."""
     buffer.copy_(value if buffer.is_floating_point() else value.round())
 
 
@@ -201,10 +203,11 @@ class PartOfModel(NamedTuple):
     """The parameters of a model that one worker holds, at the end of a run.
 
     Args:
-        layout: of the parameters.
-        parameters: (k,).
-        untrained: what else a state dict of these layers holds, by name; see `Training.untrained`.
-        entries: (dimension, ranges of entries, length of the dimension) of tensors that are parts of a larger one.
+        layout: the layout of this worker's parameters.
+        parameters: the flat parameters, of shape (k,).
+        untrained: the other entries of these layers' state dict, by name; see `Training.untrained`.
+        entries: (dimension, index ranges, full length of the dimension) for each tensor that is a shard of a larger
+            one.
     """
 
     layout: Layout

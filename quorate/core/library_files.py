@@ -1,4 +1,4 @@
-"""Tells the files of Python, of installed packages and of Quorate from those of the user."""
+"""Distinguish the files of Python, installed packages and Quorate from the user's own files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The limits of files and recipes, which `docs/limits.md` lists, and the checks that refuse what is beyond them.
+"""Size limits for files and recipes, listed in `docs/limits.md`, and the checks that enforce them.
 
-A file is judged by the sizes that it declares, before it is expanded. Limits that depend on the machine's memory refuse
-only what can't fit, so the estimates that they are compared with are low.
+A file is checked by the sizes that it declares, before it is decompressed. Limits that depend on the machine's memory
+should reject only data that can't fit, so the estimates that they are compared with are low.
 """
 
 from __future__ import annotations
@@ -15,44 +15,44 @@ from quorate.core import units
 from quorate.core.errors import DataError
 
 FILE_BYTES = 1 << 32
-"""Bytes of a data file's content, and of the arrays that are made of it."""
+"""Maximum bytes of a data file's content, and of the arrays built from it."""
 FREE_EXPANSION, EXPANSION_RATIO = 1 << 28, 200
-"""A compressed file may expand to so many bytes, or to this multiple of its size, whichever is more."""
+"""A compressed file may expand to this many bytes, or to this multiple of its size, whichever is more."""
 COLUMNS = 100_000
 CELL_BYTES = 24
-"""The memory that a cell of a table takes while it is read, besides its text; and each row as much again."""
+"""Bytes of memory per table cell during reading, not counting its text; each row costs one extra cell."""
 FREE_TABLE, TABLE_RATIO = 1 << 29, 1000
-"""A table may take so many bytes of memory, or this multiple of its file's size, whichever is more."""
+"""A table may take this many bytes of memory, or this multiple of its file's size, whichever is more."""
 LINE_BYTES = 1 << 26
-"""Bytes of a line of a table, and characters of a line of JSON."""
+"""Maximum bytes in a line of a table, and maximum characters in a line of JSON."""
 HEADER_CHARACTERS = 1 << 20
-"""The beginning of a table's file within which its header must end."""
+"""A table's header must end within this many characters from the start of the file."""
 WORKBOOK_BYTES, WORKBOOK_RATIO = 700 << 20, 100
-"""The memory for reading a workbook: so many bytes, plus this multiple of the file's size."""
+"""Memory limit for reading a workbook: a fixed number of bytes, plus this multiple of the file's size."""
 WORKBOOK_SECONDS, WORKBOOK_SECONDS_PER_MB = 4, 10
-"""The processor time for reading a workbook: so many seconds, plus this many for each megabyte of the file."""
+"""CPU time limit for reading a workbook: fixed seconds, plus seconds per megabyte of the file."""
 WORKBOOK_IDLE_SECONDS = 10
 """How long the process that reads a workbook may sleep without using the processor."""
 SHEET_ROWS, SHEET_COLUMNS, SHEET_CHARACTERS = 1_048_576, 16_384, 32_767
-"""What a sheet of an .xlsx file holds, and one of its cells."""
+"""Maximum rows and columns of an .xlsx sheet, and maximum characters in a cell."""
 IMAGE_PIXELS = 178_956_970
-"""Pixels of one image; this is Pillow's limit, too."""
+"""Maximum pixels in one image; the same as Pillow's limit."""
 TOML_BYTES = 1 << 23
 TOML_KEYS = 500_000
-"""Keys of a TOML text; each part of a dotted key counts."""
+"""Maximum number of keys in a TOML text; each part of a dotted key counts."""
 NESTING = 100
-"""Levels of tables and lists in TOML, and of columns in Parquet."""
+"""Maximum nesting depth of tables and lists in TOML, and of columns in Parquet."""
 WORKERS = 1_000_000
 THREADS = 4096
 LAYERS = 1000
 MICRO_BATCHES = 10_000
 FACTORS = 1 << 16
 REPETITIONS = 100_000
-"""Of what is prepared or repeated within a single step or round, such as local epochs."""
+"""Maximum count of anything prepared or repeated within a single step or round, such as local epochs."""
 TIMEOUT = 10**9
-"""Seconds; the clocks of the system can't wait much longer."""
+"""Maximum timeout in seconds; the system's timers can't wait much longer."""
 WHOLE_NUMBER = 2**63 - 1
-"""The largest whole number of TOML, and of PyTorch's sizes."""
+"""The largest integer of TOML, and of PyTorch's sizes."""
 SEED = 2**62 - 1
 SMALLEST_FLOAT, LARGEST_FLOAT = 2.0**-126, (2 - 2.0**-23) * 2.0**127
 """The range of float32's normal numbers."""
@@ -61,7 +61,7 @@ _CGROUPS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_
 
 
 def machine_memory() -> int:
-    """Return the bytes that this process can have: memory and swap, or a lower limit of a container or `ulimit`."""
+    """Return the bytes available to this process: RAM plus swap, or a lower container or `ulimit` limit."""
     found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     with suppress(OSError, IndexError, ValueError):
         found[0] += 1024 * int(Path("/proc/meminfo").read_bytes().partition(b"SwapTotal:")[2].split()[0])
@@ -73,11 +73,11 @@ def machine_memory() -> int:
 
 
 def describe_shortage(what: str, needed: float) -> str | None:
-    """Return the sentence that something does not fit into the machine's memory; None if it may fit.
+    """Return a message saying that something does not fit into the machine's memory; None if it may fit.
 
     Args:
         what: the subject of the sentence, such as "a batch of 5 samples".
-        needed: bytes, at least.
+        needed: a lower bound of the required bytes.
     """
     if needed <= (memory := machine_memory()):
         return None
@@ -85,26 +85,26 @@ def describe_shortage(what: str, needed: float) -> str | None:
 
 
 def require_memory(what: str, needed: float, hint: str = "split the file, or use a machine with more memory") -> None:
-    """Refuse data that can't fit into the machine's memory; see `describe_shortage`.
+    """Raise an error if data can't fit into the machine's memory; see `describe_shortage`.
 
     Raises:
-        DataError: with both sizes.
+        DataError: if it can't fit; the message gives both sizes.
     """
     if problem := describe_shortage(what, needed):
         raise DataError(problem, hint)
 
 
 def require_expansion(path: Path, expanded: int, compressed: int) -> None:
-    """Refuse a file, or a part of it, that expands far more than real data do.
+    """Reject a file, or a part of one, whose compression ratio is implausibly high (a decompression bomb).
 
     Raises:
-        DataError: with both sizes.
+        DataError: if the ratio is too high; the message gives both sizes.
     """
     if expanded > max(FREE_EXPANSION, EXPANSION_RATIO * compressed):
         raise DataError(
             f"`{path}` expands from {units.size(compressed)} to {units.size(expanded)} or more, which is over"
             f" {EXPANSION_RATIO} times its size",
-            "if it really holds so much, save it without compression, or split it",
+            "if the data really is that large, save it without compression, or split it",
         )
 
 
@@ -112,7 +112,7 @@ def require_columns(path: Path, columns: int) -> None:
     """Refuse a table with too many columns.
 
     Raises:
-        DataError: with the limit.
+        DataError: if there are more than `COLUMNS`.
     """
     if columns > COLUMNS:
         raise DataError(
@@ -122,11 +122,12 @@ def require_columns(path: Path, columns: int) -> None:
 
 
 def most_rows(path: Path, columns: int) -> int:
-    """Return the largest number of rows that `require_table` allows, if they have no texts."""
+    """Return the largest number of rows that `require_table` allows for a table without text."""
     return min(machine_memory(), _table_bytes(path)) // ((columns + 1) * CELL_BYTES)
 
 
 def _table_bytes(path: Path) -> int:
+    """Return the memory limit in bytes for the table in a file, based on the file's size."""
     return max(FREE_TABLE, TABLE_RATIO * path.stat().st_size)
 
 
@@ -134,10 +135,10 @@ def require_table(path: Path, rows: int, columns: int, text: int = 0) -> None:
     """Refuse a table that has too many columns, can't fit into the machine's memory, or is far larger than its file.
 
     Args:
-        text: bytes of all its texts.
+        text: total bytes of the table's text cells.
 
     Raises:
-        DataError: with the limit.
+        DataError: if a limit is exceeded; the message names it.
     """
     require_columns(path, columns)
     what, needed = f"`{path}`: {rows:,} rows of {columns:,} columns", rows * (columns + 1) * CELL_BYTES + text
@@ -146,5 +147,5 @@ def require_table(path: Path, rows: int, columns: int, text: int = 0) -> None:
         raise DataError(
             f"{what} would take at least {units.size(needed)} of memory, which is over {TABLE_RATIO:,} times the"
             f" file's size of {units.size(path.stat().st_size)}",
-            "if it really holds so much, save it as CSV without compression, with all cells of each row",
+            "if the table really is that large, save it as CSV without compression, with all cells of each row",
         )

@@ -1,7 +1,7 @@
-"""Advisory locks on files, also on file systems that have none.
+"""Advisory file locks, with a fallback for file systems that don't support them.
 
-Some network file systems and mounts of containers refuse `flock`. A file in this machine's temporary folder is locked
-instead, which excludes the other processes of this machine, but none of other machines.
+Some network file systems and container mounts refuse `flock`. Then a file in this machine's temporary folder is locked
+instead, which excludes other processes on this machine, but not those on other machines.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _UNSUPPORTED = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, err
 
 @contextmanager
 def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[None]:
-    """Hold a lock on a file, which is created if it is missing; a lock ends with its process at the latest.
+    """Hold a lock on a file, creating the file if needed; the lock is also released if the process ends.
 
     Args:
-        shared: others may hold a shared lock, too.
-        wait: until others have released theirs.
+        shared: whether to take a shared lock instead of an exclusive one.
+        wait: whether to block until the lock is available.
 
     Raises:
         BlockingIOError: if another process holds the lock, and `wait` is false.
@@ -56,6 +56,6 @@ def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[N
 
 
 def _substitute(path: Path) -> Path:
-    """Return the file of this machine that is locked in place of another one."""
+    """Return the local temporary file that is locked instead of `path` if its file system has no locks."""
     digest = hashlib.sha256(str(path.resolve()).encode()).hexdigest()[:32]
     return Path(tempfile.gettempdir()) / f"quorate-{os.getuid()}-{digest}.lock"

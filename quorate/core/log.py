@@ -1,4 +1,4 @@
-"""Lines of a log, with time and level; functions that log take plain text, and `Problem` marks what needs attention."""
+"""Log lines with time and level; logging functions take plain text, and `Problem` marks a warning."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from quorate.core.terminal import escape_line, escape_paragraph
 
 
 class Problem(str):
-    """A line about something that went wrong."""
+    """A log line about something that went wrong; it is logged as a warning."""
 
     __slots__ = ()
 
 
 def dated(text: str) -> str:
-    """Return a line with the local time and its level, as the module `logging` names it; see `escape_line`."""
+    """Prefix a text with the local time and its level, INFO or WARNING; see `escape_line`."""
     level = "WARNING" if isinstance(text, Problem) else "INFO"
     line = escape_line(text.replace("\nhint: ", "; hint: "))
     return f"{time.strftime('%Y-%m-%d %H:%M:%S')} {level:7} {line}"

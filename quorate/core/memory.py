@@ -1,7 +1,7 @@
-"""Memory of processes that allocate and free large tensors in turn.
+"""Memory allocator settings for processes that repeatedly allocate and free large tensors.
 
-The system has to clear memory for each tensor that gets new one, page by page, which takes longer than most sums of
-tensors. PyTorch frees at once, and glibc returns much of that to the system.
+The operating system must zero fresh memory page by page, which takes longer than most tensor sums. PyTorch frees
+tensors at once, and glibc returns much of that memory to the system.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of glibc's `mallopt`
 _MOST = 1 << 25  # bytes, the largest that `mallopt` takes for the latter
 _LARGE = 1 << 20
 LARGE_MODEL = 1 << 25
-"""Bytes of parameters from which avoiding a copy of them is worth some calls of Python."""
+"""Parameter size in bytes from which avoiding a copy is worth some extra Python calls."""
 LARGEST_IN_HEAP = _MOST
-"""Bytes from which a tensor of a run has memory of its own, which goes back to the system when it is freed."""
+"""Size in bytes from which a tensor gets its own memory mapping, which returns to the system when freed."""
 _scale = ContextVar("scale", default=1.0)
 _is_trained = ContextVar[bool | None]("is_trained", default=None)
 
 
 def is_large(size: int) -> bool:
-    """Return whether parameters of so many bytes are those of a large model."""
+    """Return whether `size` bytes of parameters count as a large model."""
     return scale_size(size) >= LARGE_MODEL
 
 
 def scale_size(size: int) -> float:
-    """Return the size that parameters of a size stand for; see `stand_in_for_larger`."""
+    """Multiply a size by the factor that `stand_in_for_larger` has set (1 by default)."""
     return size * _scale.get()
 
 
 @contextmanager
 def stand_in_for_larger(factor: float) -> Iterator[None]:
-    """Let a small model take the paths of one that is so many times larger, so that its copies can be counted."""
+    """Make a small model take the code paths of one `factor` times larger, so that its copies can be counted."""
     token = _scale.set(factor)
     try:
         yield
@@ -46,7 +46,7 @@ def stand_in_for_larger(factor: float) -> Iterator[None]:
 
 @contextmanager
 def announce_use(is_trained: bool) -> Iterator[None]:
-    """Say for a while whether the weights that are loaded will be trained in float32, or stay in their files."""
+    """Declare within the context whether loaded weights will be trained in float32, or stay in their files."""
     token = _is_trained.set(is_trained)
     try:
         yield
@@ -55,12 +55,12 @@ def announce_use(is_trained: bool) -> Iterator[None]:
 
 
 def get_announced_use() -> bool | None:
-    """Return what `announce_use` has said; None outside it."""
+    """Return whether loaded weights will be trained, as declared by `announce_use`; None outside that context."""
     return _is_trained.get()
 
 
 def _set(parameter: int, value: int) -> None:
-    """Set a parameter of glibc; other C libraries have none."""
+    """Set a parameter of glibc's allocator; do nothing with other C libraries."""
     try:
         ctypes.CDLL(None).mallopt(parameter, value)
     except (OSError, AttributeError):
@@ -68,9 +68,9 @@ def _set(parameter: int, value: int) -> None:
 
 
 def keep_freed_memory() -> None:
-    """Have freed tensors of up to 32 MB reused, and larger ones use huge pages.
+    """Make the allocator reuse the memory of freed tensors of up to 32 MB, and use huge pages for larger ones.
 
-    `THP_MEM_ALLOC_ENABLE` is PyTorch's: it counts until the first tensor of 2 MB is made.
+    `THP_MEM_ALLOC_ENABLE` is PyTorch's variable; it must be set before the first tensor of 2 MB is allocated.
     """
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     _set(_MMAP_THRESHOLD, _MOST)
@@ -78,30 +78,30 @@ def keep_freed_memory() -> None:
 
 
 def release_freed_memory() -> None:
-    """Return the memory that glibc has kept of freed tensors, before tensors that are too large to reuse it."""
+    """Return glibc's cached free memory to the system; call this before allocating tensors too large to reuse it."""
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def return_large_tensors() -> None:
-    """Let the memory of large tensors go back to the system as soon as they are freed.
+    """Make the allocator return the memory of large tensors to the system as soon as they are freed.
 
-    glibc would keep it in a heap where small tensors that live longer separate the free places: parts of a model that
-    come and go would take twice the memory.
+    Otherwise glibc keeps it in a heap that small, long-lived tensors fragment, and model parts that are repeatedly
+    loaded and freed take twice the memory.
     """
     _set(_MMAP_THRESHOLD, _LARGE)
 
 
 @contextmanager
 def collecting_less_garbage(new_objects: int = 100_000) -> Iterator[None]:
-    """Run the garbage collector less often.
+    """Run the garbage collector less often within the context.
 
-    Imports and simulations make very many objects, but hardly any garbage in reference cycles: at Python's own pace,
-    the search for it takes an eighth of the time with federations, and half of it with thousands of coroutines.
-    Existing objects are not frozen, because `gc.unfreeze` would also release those that the caller has frozen.
+    Imports and simulations create very many objects, but hardly any reference cycles. With Python's default thresholds,
+    garbage collection takes an eighth of the time in federations, and half of it with thousands of coroutines. Existing
+    objects are not frozen, because `gc.unfreeze` would also release those that the caller has frozen.
 
     Args:
-        new_objects: the number of new objects after which the youngest generation is searched.
+        new_objects: the number of new objects after which the youngest generation is collected.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(new_objects, 50, 100)

@@ -1,4 +1,4 @@
-"""The mesh of a run: how its workers divide a model and its data, along three dimensions."""
+"""The mesh of a run: how its workers split the data, the pipeline stages and the layers within a stage."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Length = Annotated[int, Field(ge=1)]
 
 
 def _shares(value: Any) -> Any:
-    """Check shares of layers, for one message about all that they can be."""
+    """Validate `shares` as positive numbers or "speed", with a single error message that covers both forms."""
     numbers = value if isinstance(value, list | tuple) else ()
     valid = all(isinstance(each, int | float) and not isinstance(each, bool) and 0 < each < inf for each in numbers)
     if value != "speed" and not (isinstance(value, list | tuple) and valid):
@@ -23,7 +23,7 @@ def _shares(value: Any) -> Any:
 
 
 class Place(NamedTuple):
-    """A worker's place in each dimension, from 0."""
+    """A worker's coordinates in the mesh, from 0."""
 
     data: int
     stage: int
@@ -31,18 +31,18 @@ class Place(NamedTuple):
 
 
 class Mesh(BaseModel):
-    """Numbers of workers along the dimensions of a run; their product is the number of all workers.
+    """The number of workers along each dimension of a run; their product is the total number of workers.
 
-    Neighbouring ranks share a stage's layers, then come the stages, then the copies.
+    Consecutive ranks split the layers of one stage; the next dimension is the stages, and the last the replicas.
 
     Args:
-        data: copies of the model; each trains on samples of its own.
-        stage: parts between layers, one after the other; None: as many as the other dimensions leave workers for.
-        within: workers that divide the layers of a stage among them.
-        shares: how much of each layer these have, e.g. [2, 1] if the first is twice as fast; "speed": as the machines
-            of a recipe's [cluster] are fast; none: all the same.
-        order: the workers of a copy in the order of their stages, for unequal machines: with [0, 2, 1], its second
-            worker has the last of three stages. The first worker has the first stage, since it records the run.
+        data: number of model replicas; each trains on its own samples.
+        stage: number of pipeline stages; None: as many as the remaining workers allow.
+        within: number of workers that split each layer of a stage.
+        shares: relative size of each of these workers' part of a layer, e.g. [2, 1] if the first is twice as fast;
+            "speed": proportional to the machine speeds in the recipe's [cluster]; if empty, equal parts.
+        order: a replica's workers in the order of their stages, for unequal machines: with [0, 2, 1], the second worker
+            has the last of three stages. The first worker must have the first stage, since it records the run.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -55,19 +55,19 @@ class Mesh(BaseModel):
 
     @property
     def weights(self) -> tuple[float, ...]:
-        """The shares of the workers that divide the layers of a stage.
+        """The relative shares of the workers that split the layers of a stage.
 
         Raises:
-            RecipeError: if they depend on machines that are not known; see `with_speeds`.
+            RecipeError: if `shares` is "speed" and the machine speeds are not known yet; see `with_speeds`.
         """
         if self.shares == "speed":
             raise RecipeError('[mesh] `shares` = "speed" needs a recipe with its [cluster]', "shares = [2, 1]")
         return self.shares or (1.0,) * self.within
 
     def with_speeds(self, seconds: Sequence[float]) -> Mesh:
-        """Return the mesh with `shares` that follow from the machines' seconds per sample, by rank.
+        """Return the mesh with `shares = "speed"` resolved from the machines' seconds per sample, given by rank.
 
-        All stages and copies have the same shares: the slowest machine of each place counts.
+        All stages and replicas use the same shares, so the slowest machine at each position determines its share.
         """
         if self.shares != "speed":
             return self
@@ -78,7 +78,7 @@ class Mesh(BaseModel):
         """Return the length of each dimension for a number of workers.
 
         Raises:
-            RecipeError: if the product is another number, or `shares` and `order` are not for so many workers.
+            RecipeError: if the product of the lengths is not `size`, or `shares` or `order` does not match the lengths.
         """
         if len(self.shares) not in (0, self.within) and self.shares != "speed":
             example = [2] + [1] * (self.within - 1) if self.within > 1 else []
@@ -91,24 +91,25 @@ class Mesh(BaseModel):
         if others * stages != size:
             product = " x ".join(str(each) for each in (self.data, stages, self.within))
             raise RecipeError(
-                f"[mesh] has data x stage x within = {product} = {others * stages} places, but the run {size} workers",
+                f"[mesh] has data x stage x within = {product} = {others * stages} places, but the run has {size}"
+                " workers",
                 f"workers = {others * stages}",
             )
         if self.order is not None and (self.order[:1] != (0,) or sorted(self.order) != list(range(stages))):
             raise RecipeError(
-                f"[mesh] `order` has the numbers from 0 to {stages - 1}, first 0; got {list(self.order)}",
+                f"[mesh] `order` must list the numbers from 0 to {stages - 1}, starting with 0; got {list(self.order)}",
                 f"order = {list(range(stages))}",
             )
         return Place(self.data, stages, self.within)
 
     def place(self, rank: int, size: int) -> Place:
-        """Return the place of a rank."""
+        """Return the mesh coordinates of a rank, in a run of `size` workers."""
         _, stages, within = self.shape(size)
         worker = rank // within % stages
         return Place(rank // (stages * within), self.order.index(worker) if self.order else worker, rank % within)
 
     def ranks(self, size: int, place: Place, dimension: str) -> Sequence[int]:
-        """Return the ranks that differ from a place in one dimension only, in order.
+        """Return, in order, the ranks along one dimension of the mesh that pass through the given coordinates.
 
         Args:
             dimension: "data", "stage" or "within".

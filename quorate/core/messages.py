@@ -23,25 +23,25 @@ RAGGED_BYTES = 1 << 30
 
 
 class Ragged(tuple[Tensor, ...]):
-    """A message whose tensors may have any number of rows: dtypes and the dimensions after the first are agreed on.
+    """A message whose tensors may have any number of rows; only the dtypes and the other dimensions are fixed.
 
-    At most 6 tensors, none of them a scalar, of at most 2**30 bytes together; it needs a tag from 1. As the description
-    of an expected message, a tensor's rows, if there are any, are the most that it may have; it may be on the device
-    "meta".
+    It has at most 6 tensors, none of them a scalar, with at most 2**30 bytes in total, and needs a tag of 1 or more. As
+    the template of an expected message, a tensor's row count, unless 0, is the maximum allowed; the template may be on
+    the "meta" device.
     """
 
     __slots__ = ()
 
 
 def require_carried(message: Message, tag: int) -> None:
-    """Refuse a ragged message that no engine carries.
+    """Raise an error if a ragged message exceeds the limits of the engines; other messages always pass.
 
     Raises:
         RunError: if its tag is 0, or it has too many tensors or bytes, or a scalar.
     """
     if isinstance(message, Ragged):
         if not tag:
-            raise RunError("a ragged message needs a tag from 1", "tag = 1")
+            raise RunError("a ragged message needs a tag of 1 or more", "tag = 1")
         if len(message) > RAGGED_TENSORS or not all(tensor.dim() for tensor in message):
             raise RunError(
                 f"a ragged message has at most {RAGGED_TENSORS} tensors, none a scalar, got {described(message)}"
@@ -54,17 +54,17 @@ def require_carried(message: Message, tag: int) -> None:
 
 
 def as_ragged(message: Message) -> Ragged | None:
-    """Return a message as a ragged one of the same tensors; None if it can't be one, or is not on the CPU."""
+    """Wrap a message's tensors as `Ragged`; return None if they don't meet its limits or are not on the CPU."""
     carried = len(message) <= RAGGED_TENSORS and size_in_bytes(message) <= RAGGED_BYTES
     return Ragged(message) if carried and all(each.dim() and each.device.type == "cpu" for each in message) else None
 
 
 def require_shapes(messages: Sequence[Message], like: Message, codec: object) -> Sequence[Message]:
-    """Return messages, after refusing other shapes than a codec emits; those of ragged ones are the engine's to check.
+    """Check that messages have the shapes that a codec emits, and return them; the engine checks ragged ones.
 
     Args:
-        messages: one per rank.
-        like: what the codec emits.
+        messages: the received messages, one per rank.
+        like: a template of the codec's output.
 
     Raises:
         RunError: naming the rank.
@@ -98,11 +98,11 @@ class MessageProperties:
 
     Args:
         number: "real", "integer" (masks need a ring) or "cipher".
-        aligned: entry i is the same coordinate on every worker.
+        aligned: whether entry i is the same coordinate on every worker.
         summable: decode(sum of messages) == sum of decoded messages.
-        opens: what the aggregating side can see.
+        opens: whether the aggregating side sees each update or only their sum.
         l2_bound: upper bound of an update's Euclidean norm.
-        noisy: noise for differential privacy has been added.
+        noisy: whether noise for differential privacy has been added.
     """
 
     number: str = "real"
@@ -120,7 +120,7 @@ def require(condition: bool, problem: str, hint: str | None = None) -> None:
 
 
 def described(message: Message) -> str:
-    """Return the dtypes and shapes of a message in words, e.g. "float32[10], int64[3]"; any number of rows is "*"."""
+    """Format a message's dtypes and shapes, e.g. "float32[10], int64[3]"; a variable row count is shown as "*"."""
     if isinstance(message, Ragged):
         shapes = ["".join(f", {length}" for length in tensor.shape[1:]) for tensor in message]
         return ", ".join(f"{_name(tensor)}[*{rest}]" for tensor, rest in zip(message, shapes, strict=True))
@@ -132,5 +132,5 @@ def _name(tensor: Tensor) -> str:
 
 
 def size_in_bytes(message: Message) -> int:
-    """Return the bytes of a message's tensors: what every engine counts as sent."""
+    """Return the total bytes of a message's tensors, which every engine counts as traffic."""
     return sum(tensor.numel() * tensor.element_size() for tensor in message)

@@ -21,7 +21,7 @@ from typing import Literal
 from quorate.core.errors import RecipeError
 
 MODES = ("auto", "min", "max")
-"""What a user can say about a direction; "auto" leaves it to the metric."""
+"""The modes by which a user sets a metric's direction; "auto" infers it from the metric."""
 
 _SHARES = frozenset(
     "accuracy acc auc auroc rocauc aucroc auprc aupr ap map f1 f2 fbeta fscore dice iou miou jaccard precision recall"
@@ -58,7 +58,7 @@ _REVERSING = frozenset(
 
 
 def ask_for_direction(name: str, if_higher: str, if_lower: str) -> RecipeError:
-    """Return the error for a metric whose direction is unknown, given what the user can type for each direction."""
+    """Build the error for a metric whose direction is unknown, with the text to type for each direction."""
     return RecipeError(
         f"it is not known whether higher or lower values of the metric `{name}` are better",
         f"{if_higher} if higher is better, {if_lower} if lower is; or set the attribute `higher_is_better` of the"
@@ -96,7 +96,7 @@ def require_direction(
     """Return whether higher values of a metric are better; see `higher_is_better`.
 
     Args:
-        fix: the text that gives a mode in the caller's place, with `{}` for "min" or "max", such as "--mode {}".
+        fix: template of the caller's option for setting the mode, with `{}` for "min" or "max", such as "--mode {}".
 
     Raises:
         RecipeError: if the direction is unknown.
@@ -108,7 +108,7 @@ def require_direction(
 
 
 def to_mode(higher: bool) -> Literal["min", "max"]:
-    """Return the mode that stands for a direction."""
+    """Return "max" if higher is better, otherwise "min"."""
     return "max" if higher else "min"
 
 
@@ -119,7 +119,7 @@ def read_directions(metrics: Mapping[str, object]) -> dict[str, bool]:
 
 
 def join_directions(stored: Iterable[object]) -> dict[str, bool]:
-    """Return the directions that several runs have stored, without those on which they disagree."""
+    """Merge the metric directions stored by several runs, dropping the metrics on which they disagree."""
     pairs = {
         (name, value)
         for each in stored
@@ -133,7 +133,7 @@ def join_directions(stored: Iterable[object]) -> dict[str, bool]:
 def bounds(name: str) -> tuple[float, float]:
     """Return the lowest and the highest value of a well-known metric; infinite where there is no known bound.
 
-    Shares such as accuracy are taken to be in [0, 1]. A user's metric may be in percent, so check the values, too.
+    Fractions such as accuracy are assumed to be in [0, 1]. A user's metric may be in percent, so check the values, too.
     """
     word = _find_known_word(_split(name))
     lowest = 0.0 if word in _SHARES or word in _NOT_NEGATIVE else -inf
@@ -150,7 +150,7 @@ def is_better(value: float, other: float, higher: bool) -> bool:
 
 
 def _split(name: str) -> list[str]:
-    """Return the words of a name in snake case or camel case, in lower case."""
+    """Split a snake-case or camel-case name into lower-case words."""
     spaced = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name).lower()
     text = " ".join(["", *re.findall(r"[^\W_]+", spaced), ""])
     for phrase, word in _PHRASES.items():
@@ -159,7 +159,7 @@ def _split(name: str) -> list[str]:
 
 
 def _find_known_word(words: list[str]) -> str | None:
-    """Return the well-known word that decides a name's direction: the last one, if no other word contradicts it."""
+    """Return the last word of a metric's name if it is a well-known metric and no other word reverses its direction."""
     while words and _SUFFIX.fullmatch(words[-1]):
         words = words[:-1]
     if not words or words[-1] not in _HIGHER | _LOWER:

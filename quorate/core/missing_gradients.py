@@ -1,8 +1,8 @@
-"""How a flat gradient (d,) says that a parameter has no gradient, as `parameter.grad is None` does in PyTorch.
+"""Marking a missing gradient in a flat gradient (d,), the equivalent of `parameter.grad is None` in PyTorch.
 
-All entries of such a parameter are -0.0. A sum of floating-point numbers is -0.0 only if all its terms are, and factors
-that are not negative keep the sign. So a weighted mean has the mark exactly if no worker has a gradient, as with DDP's
-`find_unused_parameters`. It costs no bytes, and code that does not know it reads 0.
+All entries of such a parameter are set to -0.0. A floating-point sum is -0.0 only if all its terms are, and
+non-negative factors keep the sign. So a weighted mean is marked exactly if no worker has a gradient, as with DDP's
+`find_unused_parameters`. The mark costs no bytes, and code that is unaware of it reads 0.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from quorate.core.layout import Layout
 
 
 def mark(gradient: Tensor) -> Tensor:
-    """Mark all entries of a tensor as missing, in place, and return it."""
+    """Mark a gradient as missing by filling it with -0.0 in place, and return it."""
     (torch.view_as_real(gradient) if gradient.is_complex() else gradient).fill_(-0.0)
     return gradient
 
 
 def empty_sum(like: Tensor) -> Tensor:
-    """Return zeros to add gradients to, whose sum keeps the marks that all of them have."""
+    """Return an accumulator of -0.0 for summing gradients; an entry stays marked as missing if it is in every term."""
     return mark(torch.empty_like(like))
 
 
 def find_marked(layout: Layout, gradient: Tensor) -> frozenset[str]:
-    """Return the names of the parameters that are marked in a gradient (d,), or in any row of gradients (n, d)."""
+    """Return the names of the parameters marked as missing in a gradient (d,), or in any row of gradients (n, d)."""
     return _find_zeros(layout, gradient, ())
 
 
 def find_missing(layout: Layout, gradient: Tensor) -> frozenset[str]:
-    """Return the names of the parameters that an optimizer skips: marked ones, and zeros of `layout.often_unused`."""
+    """Return the parameters that an optimizer skips: those marked as missing, and all-zero `layout.often_unused`."""
     return _find_zeros(layout, gradient, layout.often_unused)
 
 
@@ -55,7 +55,7 @@ def _find_zeros(layout: Layout, gradient: Tensor, of_any_sign: Collection[str]) 
 
 
 def set_marks(layout: Layout, gradient: Tensor, missing: Collection[str] = ()) -> Tensor:
-    """Mark these parameters and no others in gradients (..., d), in place, and return them.
+    """Mark exactly the `missing` parameters as having no gradient in gradients (..., d), in place, and return them.
 
     A gradient that happens to be -0.0 in all entries of a parameter becomes 0.0.
     """
@@ -67,7 +67,7 @@ def set_marks(layout: Layout, gradient: Tensor, missing: Collection[str] = ()) -
 
 
 def without_marks(layout: Layout | None, decoded: Tensor) -> Tensor:
-    """Return a tensor (d,) without the marks that a codec has made by rounding small negative numbers to -0.0."""
+    """Clear false missing-gradient marks in a tensor (d,), which a codec creates by rounding negatives to -0.0."""
     if layout is None or len(decoded) != layout.numel or not find_marked(layout, decoded):
         return decoded
     return set_marks(layout, decoded.clone())

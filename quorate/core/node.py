@@ -1,18 +1,18 @@
 """The `Node`: a worker's interface to the other workers, the same on every engine.
 
 A program is `async def program(node, training, exchange, ...) -> Tensor`. Every call on the node starts its work at
-once and returns an awaitable: what stands between the call and its `await` overlaps with it.
+once and returns an awaitable, so the code between the call and its `await` overlaps with that work.
 
-Messages travel in one of two ways, by their tag. Tag 0 belongs to the collectives of the backend (gloo, NCCL), in which
-all workers must take part. Tags from 1 use point-to-point connections, which outlive the failure of a peer.
+A message's tag selects its transport. Tag 0 uses the collectives of the backend (gloo, NCCL), in which all workers must
+take part. Tags from 1 use point-to-point connections, which survive the failure of a peer.
 
-Who may write to a tensor:
+Ownership of tensors:
 
-- the argument of `all_reduce`, or of `compute(..., donate=True)`, is given away: it must not be used again;
+- the argument of `all_reduce`, or of `compute(..., donate=True)`, is donated: it must not be used again;
 - the argument of `send`, `all_gather` or a plain `compute` may be read, and, after the await, donated;
 - a received tensor, or the result of a donated computation, may be shared with other workers: read it, or donate it.
 
-The simulator's setting `check_aliasing` checks all three.
+The simulator's setting `check_aliasing` checks all three rules.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from quorate.core.trees import Tree
 T = TypeVar("T")
 
 MAX_FULL_MESH = 32
-"""The number of workers up to which each keeps a connection to every other one, where a ring would do as well."""
+"""The largest number of workers that are all connected pairwise in cases where a ring would also do."""
 
 
 class Departed(RunError):
-    """A worker has failed, or can't be reached any more.
+    """Raised when a worker has failed or can no longer be reached.
 
     Args:
-        rank: the worker's, on the node whose call fails.
-        rank_in_run: its number in the whole run, if the node is that of a group (`Node.among`).
+        rank: the departed worker's rank on the node whose call fails.
+        rank_in_run: the departed worker's global rank, if the node belongs to a group (`Node.among`).
     """
 
     def __init__(self, rank: int, why: str, rank_in_run: int | None = None) -> None:
@@ -54,7 +54,7 @@ class GatheredMessages(list[Message]):
         self._made: tuple[tuple[object, ...], Any] | None = None
 
     def once(self, make: Callable[[], T], *by: object) -> T:
-        """Return the result of a function, or that of the call before if the same objects were named."""
+        """Return the result of `make()`, reusing the previous result if the objects in `by` are the same as before."""
         if self._made is None or not all(one is other for one, other in zip(self._made[0], by, strict=True)):
             self._made = by, make()
         made: T = self._made[1]
@@ -62,10 +62,10 @@ class GatheredMessages(list[Message]):
 
 
 def once_in_simulation(messages: Sequence[Message], function: Callable[[], T], *by: object) -> T:
-    """Return the result of a function of gathered messages, which a simulation computes once for all workers.
+    """Call a function of gathered messages; in a simulation, compute it only once for all workers.
 
     Args:
-        by: what the result depends on besides; another worker's result is used if these are the same objects.
+        by: the other objects that the result depends on; another worker's result is reused if they are identical.
     """
     return messages.once(function, *by) if isinstance(messages, GatheredMessages) else function()
 
@@ -75,7 +75,7 @@ class Node(Protocol):
 
     @property
     def rank(self) -> int:
-        """This worker's number, 0 .. size - 1."""
+        """This worker's rank, 0 .. size - 1."""
 
     @property
     def size(self) -> int:
@@ -89,55 +89,57 @@ class Node(Protocol):
         """Return seconds since the run began: virtual in the simulator, real elsewhere."""
 
     def secret(self) -> Rand:
-        """Return a random stream that no other worker can predict; in a simulation, it follows from the seed."""
+        """Return a random stream that no other worker can predict; in a simulation, it is derived from the seed."""
 
     def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Awaitable[T]:
-        """Run a function on this worker, at the latest when the program waits; one function after the other.
+        """Run a function on this worker, at the latest when the program awaits; functions run one at a time, in order.
 
         Args:
-            function: depends on nothing but its arguments, and writes to none of them unless they are donated.
-            samples: how many training samples it handles; the simulator charges time for them.
-            donate: the arguments are given away, so that the function may work in place.
+            function: a function that depends only on its arguments, and modifies none of them unless they are donated.
+            samples: the number of training samples that it processes; the simulator charges time for them.
+            donate: whether the caller gives up the arguments, so that the function may work in place.
         """
 
     def among(self, ranks: Sequence[int]) -> Node:
-        """Return a node for some of the ranks, such as a row of a mesh, numbered in the given order from 0.
+        """Return a node for a group of ranks, such as a row of a mesh, renumbered from 0 in the given order.
 
-        Its messages and collectives match only those of the same group: several groups, and all workers, may use the
-        same tags at the same time. Its other methods are this worker's.
+        Its messages and collectives match only those of the same group, so several groups, and the whole run, may use
+        the same tags at the same time. Its other methods are those of this worker's node.
 
-        The members call this with the same list, at best when the program starts; no other worker calls it. Real
-        processes then connect in the background, and the first collective, or message of tag 0, waits for that.
-        Another order is another group; the same list returns the same node, and all ranks in their order this one.
+        All members, and no other workers, call this with the same list, preferably when the program starts. Real
+        processes then connect in the background, and the first collective or message of tag 0 waits for the connection.
+        A different order is a different group. The same list returns the same node, and the list of all ranks in order
+        returns this node.
 
         Raises:
-            RunError: if there is no such rank, one occurs twice, or this worker's own is missing.
+            RunError: if a rank does not exist or occurs twice, or this worker's rank is missing.
         """
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
         """Send tensors to a worker; messages of one tag arrive in the order in which they were sent.
 
         Args:
-            message: if it is `Ragged`, its tensors may have any number of rows, and so may the next message's.
-            tag: separates messages of different purposes, from 0; a receiver takes one tag at a time. Real processes
-                send those from 1 on a connection between the two workers, which other workers' failures don't break.
+            message: the tensors; if it is `Ragged`, the number of rows may differ from message to message.
+            tag: a number from 0 that separates messages of different purposes; a receiver takes one tag at a time. Real
+                processes send tags from 1 on a direct connection, which other workers' failures don't break.
 
         Raises:
-            Departed: at the await, if the peer has left and the tag is not 0.
+            Departed: when awaited, if the peer has left and the tag is not 0.
         """
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Awaitable[tuple[int, Message]]:
-        """Receive the next message from a worker; None: from any.
+        """Receive the next message from worker `src`, or from any worker if `src` is None.
 
         Args:
-            like: tensors of the expected shapes and dtypes; another message is an error. If it is `Ragged`, the message
-                must be, too, with any numbers of rows, or, where `like` has rows, with at most so many.
+            like: tensors of the expected shapes and dtypes; any other message is an error. If it is `Ragged`, the
+                message must be too, with any number of rows, or at most as many as `like` where that has rows.
 
         Returns:
             The sender's rank and the message.
 
         Raises:
-            Departed: at the await, if the peer has left and the tag is not 0; with None, once for each that leaves.
+            Departed: when awaited, if the peer has left and the tag is not 0; if `src` is None, once for each worker
+                that leaves.
         """
 
     def all_reduce(self, tensor: Tensor, scale: float = 1.0) -> Awaitable[Tensor]:
@@ -146,29 +148,31 @@ class Node(Protocol):
         All workers call the collectives (`all_reduce`, `all_gather`) in the same order, with equal shapes and dtypes.
 
         Args:
-            scale: this worker's; multiplied in before the sum, on real processes in place.
+            scale: this worker's factor, applied before the sum; real processes multiply in place.
         """
 
     def all_gather(self, message: Message, like: Message | None = None) -> Awaitable[list[Message]]:
-        """Return the messages of all workers to each of them, in the order of ranks.
+        """Gather the messages of all workers on every worker, in rank order.
 
         Args:
             message: if it is `Ragged`, it is sent to every other worker by point-to-point connections.
-            like: tensors like those of the other messages, the largest of ragged ones; None: only their dtypes are
-                known. If it is given, and there are few workers, all messages may use point-to-point connections.
+            like: a template of the other workers' messages (of the largest, if ragged); None: only their dtypes are
+                known. If it is given and there are few workers, all messages may use point-to-point connections.
         """
 
     def spawn(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Start a coroutine beside the caller; on a rank that starts several, they make progress in that order."""
+        """Start a coroutine concurrently with the caller; several on one rank make progress in the order of their
+        start.
+        """
 
     def background(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Start a coroutine that serves messages of tags from 1 while the caller goes on; it calls no collectives.
+        """Start a background coroutine that serves messages with tags from 1; it must not call collectives.
 
-        The coroutines of one worker never run at once: another goes on only where one waits or computes.
+        The coroutines of one worker never run in parallel: control switches only where one of them awaits or computes.
         """
 
     def sleep(self, seconds: float) -> Awaitable[None]:
-        """Wait for so long, virtual or real; this worker's other coroutines go on meanwhile."""
+        """Wait for the given seconds, virtual or real; this worker's other coroutines keep running."""
 
     def should_checkpoint(self, step: int) -> bool:
         """Return whether a checkpoint is taken when all workers have done `step` steps.
@@ -177,7 +181,7 @@ class Node(Protocol):
         """
 
     def evaluates(self, step: int) -> bool:
-        """Return whether the model is evaluated at a step; at others, rank 0 need not commit its parameters."""
+        """Return whether the model is evaluated at a step; at other steps, rank 0 need not commit its parameters."""
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return (steps done, shared state, own state): the given ones, or a checkpoint's when a run is resumed."""
@@ -195,5 +199,5 @@ class Node(Protocol):
             shared: state that is equal on all workers at this step.
             own: this worker's state. On rank 0, one of the two holds `parameters`, the argument of `training.evaluate`,
                 or `centre` if that is the model; see also `quorate.programs.ending`.
-            metrics: further numbers, of which rank 0's are recorded.
+            metrics: additional metrics; only those of rank 0 are recorded.
         """

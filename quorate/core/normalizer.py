@@ -43,11 +43,11 @@ _OF_ROWS = (functional.multilabel_margin_loss, functional.multilabel_soft_margin
 
 
 def compute_normalizer(loss: Callable[..., Any], y: Any, model: nn.Module | None = None) -> float | None:
-    """Return the denominator of a loss's mean for a batch of targets; None if the targets alone don't tell it.
+    """Return the denominator of a loss's mean for a batch of targets; None if the targets alone don't determine it.
 
     Args:
         loss: a loss module or function of torch, a `partial` of one, or a loss with the attribute `normalizer`.
-        model: the model, if it computes the loss itself. That of a model of transformers is known.
+        model: the model, if it computes the loss itself; only the losses of transformers models are recognized.
     """
     if (declared := getattr(loss, "normalizer", None)) is not None:
         return float(declared(y))
@@ -59,7 +59,7 @@ def compute_normalizer(loss: Callable[..., Any], y: Any, model: nn.Module | None
 
 
 def is_sum(loss: Callable[..., Any]) -> bool:
-    """Return whether a loss is one of torch's with `reduction="sum"`: the losses of parts add up."""
+    """Return whether a loss is a torch loss with `reduction="sum"`, so that the losses of sub-batches add up."""
     known = unwrap_loss(loss)
     return known is not None and reduction_of(known[1]) == "sum"
 
@@ -84,7 +84,7 @@ def argument_names(function: Callable[..., Any]) -> tuple[str, ...]:
 
 
 def reduction_of(options: Mapping[str, Any]) -> str:
-    """Return the reduction that the keyword arguments of a loss of torch select, including the deprecated ones."""
+    """Return the reduction that a torch loss's keyword arguments select, including the deprecated arguments."""
     average, reduce = options.get("size_average"), options.get("reduce")
     if average is None and reduce is None:
         return str(options.get("reduction", "mean"))
@@ -111,7 +111,7 @@ def count_terms(function: Callable[..., Tensor], target: Tensor, options: Mappin
 
 
 def _count_labels(model: nn.Module, y: Tensor) -> float | None:
-    """Return the number of labels in the loss of a model of transformers, as its `Trainer` counts them."""
+    """Count the labels that enter a transformers model's loss, as the transformers `Trainer` does."""
     inner = next((each for each in model.modules() if hasattr(each, "loss_type") and hasattr(each, "config")), None)
     if inner is None or y.is_floating_point():
         return None

@@ -14,7 +14,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def choose_context() -> ForkServerContext | SpawnContext:
-    """Return how `multiprocessing` starts processes that use torch: on macOS, forking is not safe."""
+    """Return the `multiprocessing` context for processes that use torch: forkserver, or spawn on macOS."""
     return (
         multiprocessing.get_context("spawn") if sys.platform == "darwin" else multiprocessing.get_context("forkserver")
     )
@@ -30,6 +30,7 @@ def end_with_parent() -> None:
     if (parent := multiprocessing.parent_process()) is not None:
 
         def watch() -> None:
+            """Wait for the parent process to end, then exit immediately."""
             parent.join()
             os._exit(1)
 

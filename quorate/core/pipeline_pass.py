@@ -1,4 +1,4 @@
-"""A pass of a micro-batch through a part of a model: a computation that engines note in the trace."""
+"""A pass of a micro-batch through one part of a model, labelled so that engines can record it in the trace."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class PipelinePass(Generic[T]):
-    """A function with what it computes, for `Node.compute`.
+    """A function for `Node.compute`, labelled with the pipeline pass that it performs.
 
     Args:
-        kind: as the actions of pipeline schedules have it.
-        part: of the model, from 0.
-        micro_batch: from 0 in each step.
+        kind: the kind of pass, named as in the actions of pipeline schedules.
+        part: index of the model part, from 0.
+        micro_batch: index of the micro-batch within its step, from 0.
     """
 
     function: Callable[..., T]

@@ -14,7 +14,7 @@ import torch
 
 @dataclass(frozen=True)
 class Rand:
-    """A node in the tree of random streams."""
+    """A seeded random stream, from which `fold` derives independent child streams."""
 
     seed: int
 

@@ -48,11 +48,11 @@ def operations_per_second(value: Any) -> Any:
 
 
 def _quantity(value: Any, units: Mapping[str, float], also: Mapping[str, float]) -> Any:
-    """Read a quantity.
+    """Parse a string of a number and a unit into base units; return other values unchanged.
 
     Args:
-        units: that errors name, with their worth.
-        also: further spellings.
+        units: the units that error messages list, with their values in base units.
+        also: further accepted spellings, with their values.
     """
     if not isinstance(value, str):
         return value
@@ -65,16 +65,16 @@ def _quantity(value: Any, units: Mapping[str, float], also: Mapping[str, float])
 
 
 def _worth(unit: str, units: Mapping[str, float]) -> float | None:
-    """Return what a unit is worth; capital letters only count where they tell units apart, as in Mb/s and MB/s."""
+    """Return a unit's value in base units, or None; case matters only where it is ambiguous, as in Mb/s and MB/s."""
     alike = {worth for name, worth in units.items() if name.lower() == unit.lower()}
     return units[unit] if unit in units else alike.pop() if len(alike) == 1 else None
 
 
 def _number(text: str, unit: str) -> float | None:
-    """Read a number with a decimal point or comma.
+    """Parse a number with a decimal point or comma; return None if it is invalid.
 
     Raises:
-        ValueError: if a comma may also stand between thousands.
+        ValueError: if the comma could also be a thousands separator.
     """
     if re.fullmatch(r"[1-9][0-9]{0,2},[0-9]{3}", text):
         whole = text.replace(",", "")

@@ -1,7 +1,7 @@
-"""Finds parts by name and fills in their settings: the file name is the registry.
+"""Find recipe components by name and fill in their settings; a component's file name is its name.
 
 `exchange/codecs/top_k.py` holds `TopK`, which recipes call `top_k`; `exchange/aggregators/mean.py` holds the function
-`mean`. A name with a colon is a user's own part: `my_package.my_module:my_part` or `folder/file.py:my_part`.
+`mean`. A name with a colon is a user's own component: `my_package.my_module:my_part` or `folder/file.py:my_part`.
 """
 
 from __future__ import annotations
@@ -78,44 +78,48 @@ _PACKAGES = {
     "availability": "federated.availability",
     "secure_aggregation": "privacy.secure_aggregation",
 }
-"""Where the parts of a kind are, if not in the package that `KINDS` names."""
+"""The package of each kind of component, where it differs from the one that `KINDS` names."""
 
 ADDED = "added"
-"""Marks a setting that earlier versions lack, as `Annotated[bool, ADDED]`: where it has its default, a recipe does not
-name it, so that its fingerprint and the proofs of runs with it stay valid."""
+"""Marks a setting that earlier versions lack, as in `Annotated[bool, ADDED]`.
+
+A recipe omits such a setting while it has its default, so that the recipe's fingerprint and the proofs of its runs stay
+valid.
+"""
 GIVEN = ("data", "recipe_folder")
 """Arguments of tasks that are not settings: the folder of data sets, and the recipe's own."""
 
 _IN_PLACE_OF = {"epochs": "steps"}
-"""Common keys that only parts with another setting take, and which one."""
+"""Common keys that a component accepts only if it has a certain setting, mapped to that setting."""
 
 _OWN = "quorate_own_"
-"""How the names of modules begin that are users' files."""
+"""The prefix of module names for users' own files."""
 
 _NO_PARTS = {("task", "records")}
-"""Modules among the parts of a kind that hold none."""
+"""Modules in a component package that are not components."""
 
 UNNAMED = {"chain": "one [[codec]] table for each codec, in their order"}
-"""Parts that recipes do not name, and what to write instead."""
+"""Components that recipes can't name, each with the text to write instead."""
 
 
 def package(kind: str) -> str:
-    """Return the package in which the parts of a kind are."""
+    """Return the name of the package that holds the components of a kind."""
     return f"quorate.{_PACKAGES.get(KINDS[kind], KINDS[kind])}"
 
 
 def exists(kind: str, name: str) -> bool:
-    """Return whether there is a part of that name; no part is imported."""
+    """Return whether a built-in component of that kind and name exists, without importing it."""
     return name.isidentifier() and not name.startswith("_") and _source(kind, name) is not None
 
 
 def names(kind: str) -> dict[str, str]:
-    """Return the parts of a kind and the first sentence of each; no part is imported."""
+    """Return the summary of each built-in component of a kind, by name, without importing them."""
     return dict(_names(kind))
 
 
 @functools.cache
 def _names(kind: str) -> dict[str, str]:
+    """Read the first docstring paragraph of each component module of a kind; the result is cached."""
     folder = importlib.import_module(package(kind))
     found = {}
     for module in pkgutil.iter_modules(folder.__path__):
@@ -127,7 +131,7 @@ def _names(kind: str) -> dict[str, str]:
 
 @functools.cache
 def _source(kind: str, name: str) -> str | None:
-    """Return the source of a part's module; None if there is no such module."""
+    """Return the source code of a component's module; None if there is no such module."""
     path = f"{package(kind)}.{name}"
     spec = None if (kind, name) in _NO_PARTS else importlib.util.find_spec(path)
     if spec is None or spec.submodule_search_locations is not None or not isinstance(spec.loader, InspectLoader):
@@ -136,18 +140,18 @@ def _source(kind: str, name: str) -> str | None:
 
 
 def in_recipes(kind: str) -> dict[str, str]:
-    """Return the parts of a kind that recipes can name; see `names`."""
+    """Return the summaries of the components of a kind that recipes can name; see `names`."""
     return {name: text for name, text in names(kind).items() if name not in UNNAMED}
 
 
 def find(kind: str, name: Any, folder: Path | None = None) -> Any:
-    """Return a part: a function, or a class with the file's name in title case.
+    """Import a component by name, and return its function or class.
 
     Args:
-        folder: of files named as `folder/file.py:part`, besides the working directory.
+        folder: folder in which to look for a user's `folder/file.py:part`, besides the working directory.
 
     Raises:
-        RecipeError: if there is no part of that name.
+        RecipeError: if there is no component of that name.
     """
     if not isinstance(name, str) or not name:
         raise RecipeError(f"[{kind}] needs `name`, a string, got {name!r}", suggestion("", in_recipes(kind)))
@@ -168,13 +172,13 @@ def find(kind: str, name: Any, folder: Path | None = None) -> Any:
 
 @functools.cache
 def files(package: str) -> list[str]:
-    """Return the names of a package's files that `named` can load; none is imported."""
+    """Return the names of a package's public modules, without importing them."""
     folder = importlib.import_module(package)
     return [each.name for each in pkgutil.iter_modules(folder.__path__) if not each.name.startswith("_")]
 
 
 def named(package: str, name: str) -> Any:
-    """Return what a package holds in the file of a name: a class with that name in title case, or a function."""
+    """Import the module `package.name`, and return its class with that name in title case, or else its function."""
     module = importlib.import_module(f"{package}.{name}")
     made = getattr(module, "".join(word.title() for word in name.split("_")), None)
     is_imported = getattr(made, "__module__", None) != module.__name__ and hasattr(module, name)
@@ -182,7 +186,7 @@ def named(package: str, name: str) -> Any:
 
 
 def _elsewhere(kind: str, name: str) -> str | None:
-    """Return the right table for a part of another kind; None if there is no such part."""
+    """Return a hint naming the right recipe table if the name is a component of another kind; otherwise None."""
     found = [other for other in KINDS if other not in (kind, "downlink") and exists(other, name)]
     if not found:
         return None
@@ -191,17 +195,18 @@ def _elsewhere(kind: str, name: str) -> str | None:
 
 
 def _a(kind: str) -> str:
+    """Return a kind's name in words, preceded by "a" or "an"."""
     return ("an " if kind[0] in "aeiou" else "a ") + kind.replace("_", " ")
 
 
 def attribute(kind: str, name: str, folder: Path | None) -> Any:
-    """Return what a user's module or file holds under a name: `my_package.my_module:it` or `folder/file.py:it`.
+    """Load the object that a user names as `my_package.my_module:name` or `folder/file.py:name`.
 
     Args:
-        kind: of part, for errors.
+        kind: the kind of component, for error messages.
 
     Raises:
-        RecipeError: if there is no such module, or it does not hold it.
+        RecipeError: if the module does not exist, or has no such attribute.
     """
     where, _, what = name.rpartition(":")
     module = _from_file(kind, name, Path(where), folder) if where.endswith(".py") else _imported(kind, name, where)
@@ -212,6 +217,7 @@ def attribute(kind: str, name: str, folder: Path | None) -> Any:
 
 
 def _own(kind: str, name: str, folder: Path | None) -> Any:
+    """Load a user's component, and check that it is callable and that its annotations can be evaluated."""
     part = attribute(kind, name, folder)
     if not callable(part):
         what = "it, as `def make_optimizer(model)` does" if kind == "optimizer" else "it"
@@ -231,7 +237,7 @@ def _own(kind: str, name: str, folder: Path | None) -> Any:
 
 @functools.cache
 def _with_settings(part: Any) -> Any:
-    """Return a task's function with all its arguments as settings, not only those after `*`."""
+    """Wrap a task function so that all its arguments are keyword-only, and thus count as settings."""
     signature = inspect.signature(part)
     named = inspect.Parameter.POSITIONAL_OR_KEYWORD
     if not any(each.kind is named for each in signature.parameters.values()):
@@ -251,6 +257,7 @@ def _with_settings(part: Any) -> Any:
 
 
 def _from_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleType:
+    """Import a user's Python file once, looking in `folder` and then in the working directory."""
     places = list(dict.fromkeys(place / path for place in ([folder] if folder else []) + [Path.cwd()]))
     found = next((place.resolve() for place in places if place.is_file()), None)
     if found is None:
@@ -279,23 +286,25 @@ def _from_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleT
 
 
 class _OwnFile(SourceFileLoader):
-    """Imports a file with seeded random generators, so that all processes have the same data."""
+    """A loader that imports a user's file with seeded random generators, so that all processes get the same data."""
 
     def exec_module(self, module: ModuleType) -> None:
-        from quorate.core.global_generators import importing  # torch, which lists of parts do without
+        from quorate.core.global_generators import importing  # imports torch, which listing components avoids
 
         with importing(module.__name__):
             super().exec_module(module)
 
 
 class OwnFiles:
-    """The files of the user that are imported here; a process that unpickles this first imports them when needed."""
+    """A picklable record of the user's imported files; unpickling it lets another process import them on demand."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _find_files, ({name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},)
 
 
 def _find_files(files: Mapping[str, str]) -> OwnFiles:
+    """Install an import hook that loads the user's files, given as paths by module name."""
+
     class Finder(MetaPathFinder):
         def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
             if fullname not in files:
@@ -308,6 +317,7 @@ def _find_files(files: Mapping[str, str]) -> OwnFiles:
 
 
 def _imported(kind: str, name: str, where: str) -> ModuleType:
+    """Import a user's module by name, converting any failure into an error that names the component."""
     try:
         with nullcontext() if where in sys.modules else track_inputs():
             return importlib.import_module(where)
@@ -322,37 +332,38 @@ def _imported(kind: str, name: str, where: str) -> ModuleType:
 
 
 def failure(what: str, error: BaseException) -> QuorateError:
-    """Return the error of user code that has raised an exception: a DataError if it lacks a file."""
+    """Convert an exception from user code into a `RecipeError`, or into a `DataError` if it is an `OSError`."""
     return (DataError if isinstance(error, OSError) else RecipeError)(f"{what}: {short(error)}")
 
 
 def _exited(what: str, error: SystemExit) -> RecipeError:
-    """Return the error of a module that ends Python, as `argparse` does if it refuses the command's arguments."""
+    """Build the error for a module that exits during import, as `argparse` does when it rejects the arguments."""
     reason = f"exit status {error.code or 0}" if isinstance(error.code, int | None) else str(error.code)
     return RecipeError(
         f"{what} exits while it is imported: {reason}",
-        'put what only the script itself should do, such as `parse_args()`, below `if __name__ == "__main__":`',
+        'move script-only code, such as `parse_args()`, below `if __name__ == "__main__":`',
     )
 
 
 def short(error: BaseException) -> str:
-    """Return an exception of user code as one line."""
+    """Format an exception as one line: its type and the first line of its message."""
     return ": ".join([type(error).__name__, *str(error).splitlines()[:1]])
 
 
 def _annotated(part: Any) -> Any:
+    """Return the object whose annotations describe a component's settings: the component, or its `__init__`."""
     # The annotations of a dataclass may be those of a base class, and only readable in the module of that.
     as_it_is = not inspect.isclass(part) or issubclass(part, BaseModel) or is_dataclass(part)
     return part if as_it_is else part.__init__
 
 
 def name_of(instance: Any) -> str:
-    """Return the recipe name of an instance of a ready part."""
+    """Return the name by which recipes refer to a built-in component, given an instance of it."""
     return str(type(instance).__module__).rpartition(".")[2]
 
 
 def settings(part: Any) -> dict[str, inspect.Parameter]:
-    """Return the settings of a part: a dataclass's fields, or a function's keyword-only arguments."""
+    """Return a component's settings: a dataclass's fields, or a function's keyword-only arguments."""
     parameters = inspect.signature(part).parameters
     if is_dataclass(part):
         return dict(parameters)
@@ -360,13 +371,13 @@ def settings(part: Any) -> dict[str, inspect.Parameter]:
 
 
 def added_settings(part: Any) -> set[str]:
-    """Return the settings of a part that are marked with `ADDED`."""
+    """Return the names of a component's settings that are marked with `ADDED`, i.e. that earlier versions lack."""
     hints = get_type_hints(_annotated(part), include_extras=True)
     return {name for name, hint in hints.items() if get_origin(hint) is Annotated and ADDED in get_args(hint)}
 
 
 class Setting(NamedTuple):
-    """A setting of a part, in words."""
+    """A component's setting for display: name, type, default and description, all as text."""
 
     name: str
     type: str
@@ -375,7 +386,7 @@ class Setting(NamedTuple):
 
 
 def explained(part: Any) -> list[Setting]:
-    """Return a part's settings with types, defaults and the lines on them in its docstring."""
+    """Return a component's settings with their types, defaults and descriptions from its docstring."""
     hints, texts = (
         get_type_hints(_annotated(part), include_extras=True),
         docstring_entries("Args", inspect.getdoc(part)),
@@ -398,9 +409,9 @@ def explained(part: Any) -> list[Setting]:
 
 
 def common_keys(kind: str, part: Any) -> dict[str, str]:
-    """Return the keys that a part's table takes besides its own settings, with the line on each.
+    """Return the keys that a component's table accepts besides its own settings, with their descriptions.
 
-    They are those of all parts of the kind, which the section `Keys:` of its package describes.
+    These keys are common to all components of the kind; the `Keys:` section of the package's docstring describes them.
     """
     accepted, keys = settings(part), docstring_entries("Keys", importlib.import_module(package(kind)).__doc__)
     return {
@@ -425,6 +436,7 @@ def docstring_entries(title: str, docstring: str | None) -> dict[str, str]:
 
 
 def _type_name(hint: Any) -> str:
+    """Format a type annotation for users, without module prefixes or `None`."""
     if get_origin(hint) is Annotated:
         return _type_name(get_args(hint)[0])
     if get_origin(hint) is Literal:
@@ -436,22 +448,23 @@ def _type_name(hint: Any) -> str:
 
 
 def _value_name(value: Any) -> str:
+    """Format a default value as it is written in a recipe; "" for None."""
     line = _setting("", value)
     return ("" if value is None else str(getattr(value, "__name__", value))) if line is None else line.split("= ", 1)[1]
 
 
 def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Check a recipe's table against a part's settings.
+    """Validate a recipe's table against a component's settings, and fill in the defaults.
 
     Args:
         table: the recipe's values, without `name`.
-        given: values that are not settings of the recipe.
+        given: arguments that the caller supplies, and that the recipe can't set.
 
     Returns:
-        The part's keyword arguments, defaults included.
+        The component's keyword arguments, defaults included.
 
     Raises:
-        RecipeError: for an unknown key, a value of the wrong type, or a missing one.
+        RecipeError: if a key is unknown, a value has the wrong type, or a required value is missing.
     """
     accepted = settings(part)
     hints = get_type_hints(_annotated(part), include_extras=True)
@@ -474,14 +487,15 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
 
 
 def _setting(key: str, value: Any) -> str | None:
-    """Return the line of a recipe that sets a value; None if there is none."""
+    """Return the recipe line `key = value`; None if the value can't be written in a recipe."""
     plain = isinstance(value, bool | int | str | tuple) or (isinstance(value, float) and isfinite(value))
     return f"{key} = {json.dumps(value)}" if plain else None
 
 
 def _adapter(hint: Any) -> TypeAdapter[Any]:
+    """Return a pydantic `TypeAdapter` for a type, cached if the type is hashable."""
     try:
-        return _known_adapter(hint)  # making one takes longer than all that it ever reads
+        return _known_adapter(hint)  # creating an adapter takes longer than all its uses
     except TypeError:  # an annotation with a list, for example, has no hash
         return _known_adapter.__wrapped__(hint)
 
@@ -492,13 +506,13 @@ def _known_adapter(hint: Any) -> TypeAdapter[Any]:
 
 
 def typed(label: str, hint: Any, value: Any, instead: str | None = None) -> Any:
-    """Return a TOML value converted to an annotated type; numbers are not read from strings.
+    """Validate a TOML value and convert it to an annotated type; strings are not converted to numbers.
 
     Args:
-        instead: a valid line, as a hint.
+        instead: a valid recipe line, shown as the error's hint.
 
     Raises:
-        RecipeError: if it has another type.
+        RecipeError: if the value does not match the type.
     """
     try:
         return _adapter(hint).validate_json(json.dumps(value, default=str), strict=True)
@@ -520,7 +534,7 @@ def typed(label: str, hint: Any, value: Any, instead: str | None = None) -> Any:
 def build(
     kind: str, table: Mapping[str, Any], given: Mapping[str, Any] | None = None, folder: Path | None = None
 ) -> Any:
-    """Make a part from a recipe's table: an instance of a codec, or a function with its settings filled in."""
+    """Build a component from a recipe's table: an instance, e.g. of a codec, or a function with its settings bound."""
     part: Any = find(kind, table.get("name"), folder)
     is_pair = is_dataclass(part)
     rest = {key: value for key, value in table.items() if key != "name"}

@@ -26,6 +26,7 @@ def renamed_members(**names: str) -> Callable[[type[T]], type[T]]:
 
 
 def _member(owner: str, old: str, new: str, instance: object) -> Any:
+    """Warn that a member's old name is deprecated, and return the member by its new name."""
     warnings.warn(f"`{owner}.{old}` is `{owner}.{new}` now", DeprecationWarning, stacklevel=2)
     return getattr(instance, new)
 
@@ -72,6 +73,7 @@ def with_renamed_arguments(**names: str) -> Callable[[type[T]], type[T]]:
 
 
 def _rename(function: str, names: dict[str, str], kwargs: dict[str, Any]) -> None:
+    """Replace old keyword names in `kwargs` by the new ones, in place, with a deprecation warning."""
     for old, new in names.items():
         if old in kwargs:
             if new in kwargs:

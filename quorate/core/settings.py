@@ -28,7 +28,7 @@ from quorate.core.metrics import require_direction, to_mode
 from quorate.core.quantities import bytes_per_second
 
 OLD_TABLES = {"adversary": "hostile"}
-"""Table of a recipe -> its old name, which is still read."""
+"""Current name of a recipe table -> its old name, which is still accepted."""
 
 
 class _Settings(BaseModel):
@@ -46,11 +46,11 @@ class SimulatorSettings(_Settings):
         batching: "exact": one gradient at a time, bit-identical to a run on real processes; "vectorised": the gradients
             of many workers in one pass; "auto": exact up to 16 workers.
         check_aliasing: detect programs that write to a tensor after they have sent it, or while it is shared; slow.
-        threads: torch's threads; more than one may change the bits.
-        on_disconnect: the reply of a federated client that disconnects while it trains is "lost", or the client
-            "finishes" first.
-        processes: number of processes that train the clients of a federation; each needs a core of its own. "auto": a
-            second one once the run proves long enough to gain by it.
+        threads: number of torch threads; more than one may change the rounding of results.
+        on_disconnect: what happens if a federated client disconnects while it trains: its reply is "lost", or the
+            client "finishes" first.
+        processes: number of processes that train a federation's clients; each needs its own core. "auto": start a
+            second one once the run proves long enough to benefit.
     """
 
     batching: Literal["auto", "exact", "vectorised"] = "auto"
@@ -67,10 +67,10 @@ class ProcessSettings(_Settings):
 
     Args:
         device: "cpu" (gloo), "cuda" (NCCL; one GPU per process), or "auto": a GPU where the machine has one for the
-            process, else the CPU. If both occur, all messages travel through the machines' memory, by gloo. Simulated
-            workers share the first GPU; without one, a simulation says so and uses the CPU.
-        threads: torch's threads in each process; more than one may change the bits.
-        timeout: seconds after which a collective fails that some rank has not joined.
+            process, else the CPU. If a run mixes both, all messages go through host memory, by gloo. Simulated workers
+            share the first GPU; without one, a simulation says so and uses the CPU.
+        threads: number of torch threads in each process; more than one may change the rounding of results.
+        timeout: seconds after which a collective fails if some rank has not joined it.
         patience: seconds that an elastic run waits for enough workers before it stops.
     """
 
@@ -81,15 +81,15 @@ class ProcessSettings(_Settings):
 
 
 class TrainingSettings(_Settings):
-    """How a worker computes the gradient of a batch, and how much each worker counts.
+    """How a worker computes the gradient of a batch, and how workers are weighted.
 
     Args:
-        accumulate: number of equal parts of the batch whose gradients are added up one after another, to save memory.
-        precision: of numbers in the forward pass, by `torch.autocast`; parameters and gradients keep theirs.
-        loss_scale: factor of the loss with "float16", against small gradients that would become 0. Where a gradient is
-            not finite, it is computed again with half the factor, so that no step is skipped.
-        objective: what all workers minimise together. "samples": the mean loss of all samples, so that a worker with
-            more of them counts more; "workers": the mean of the workers' losses, each of its own samples.
+        accumulate: number of equal micro-batches whose gradients are accumulated, to save memory.
+        precision: dtype of the forward pass, through `torch.autocast`; parameters and gradients keep their dtype.
+        loss_scale: factor by which the loss is multiplied with "float16", so that small gradients don't underflow. A
+            gradient that is not finite is computed again with half the factor, so no step is skipped.
+        objective: the loss that the workers minimise together. "samples": the mean over all samples, so a worker with
+            more samples has more weight; "workers": the unweighted mean of the workers' own mean losses.
         checkpoint_activations: the modules that keep only their inputs and are computed again in the backward pass, to
             save memory. true: the model's blocks; or a list of names of modules or classes, or of patterns such as
             "encoder.layers.*". The gradients are the same.
@@ -103,7 +103,7 @@ class TrainingSettings(_Settings):
 
     @model_serializer(mode="wrap")
     def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out later settings unless they are set: the hashes of stored recipes don't include them."""
+        """Serialize without newer settings that have their default, since the hashes of stored recipes lack them."""
         return {key: value for key, value in serialize(self).items() if key != "checkpoint_activations" or value}
 
 
@@ -111,9 +111,9 @@ class BufferSettings(_Settings):
     """What happens to buffers that training changes, such as the running statistics of batch normalisation.
 
     Args:
-        name: what happens. "average": they are averaged wherever gradients or parameters are, with the same weights;
-            "first": all workers get those of rank 0, as in torch's DistributedDataParallel; "local": each client of a
-            federation keeps its own; "frozen": they stay as they are at the start.
+        name: the policy for buffers. "average": they are averaged wherever gradients or parameters are, with the same
+            weights; "first": all workers get rank 0's buffers, as in torch's DistributedDataParallel; "local": each
+            client of a federation keeps its own; "frozen": they keep their initial values.
     """
 
     name: Literal["average", "first", "local", "frozen"] = "average"
@@ -127,7 +127,9 @@ class _LayerSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _dotted(cls, table: Any) -> Any:
-        """Join the keys of nested tables, which TOML makes of names without quotation marks."""
+        """Flatten nested tables into dotted keys, since TOML turns an unquoted layer name with dots into nested
+        tables.
+        """
         while isinstance(table, Mapping) and any(isinstance(each, Mapping) for each in table.values()):
             pairs = ((key, each if isinstance(each, Mapping) else {"": each}) for key, each in table.items())
             table = {f"{key}.{rest}".removesuffix("."): step for key, held in pairs for rest, step in held.items()}
@@ -135,7 +137,7 @@ class _LayerSettings(BaseModel):
 
 
 class UnfreezeSettings(_LayerSettings):
-    """Layers that are frozen at first: each key is the name of a module or parameter, or a pattern; its value a step.
+    """Layers that start frozen: each key is a module name, parameter name or pattern, and its value is a step.
 
     The layers are trained from that step on, counted from 0: `"backbone" = 500` freezes them in the first 500 steps.
     """
@@ -149,7 +151,7 @@ class UnfreezeSettings(_LayerSettings):
 
 
 class DistanceCorrelationSettings(_LayerSettings):
-    """Layers that shall reveal less of the inputs (NoPeek): each key is the name of a layer, its value a weight.
+    """Layers trained to reveal less about the inputs (NoPeek): each key is a layer's name, its value a loss weight.
 
     `"1" = 0.5` adds 0.5 times the distance correlation between inputs and outputs of the layer `1` to the loss.
     """
@@ -166,16 +168,15 @@ class EarlyStoppingSettings(_Settings):
     """End a run when its model no longer improves; its result is the best model that was evaluated.
 
     Args:
-        metric: a metric of the task, or "loss", which is evaluated every `evaluate` steps of [record]. In a
-            federation, the clients of a round measure on their own data: "accuracy", "loss", or with the task `table`
-            also "auc", "brier", "calibration_error", "r2", "rmse" or "mean_absolute_error".
-        patience: number of evaluations in a row without an improvement after which the run ends; 0: never before its
-            last step.
-        mode: "max" if higher values of the metric are better, "min" if lower ones are; "auto": as its attribute
-            `higher_is_better` or its well-known name says.
-        validation: share of the training data that is held out to select the model, such as 0.1; in a federation, of
-            each client's. A task's own validation data take its place. Without either, the model is selected on the
-            test data, which makes the test figures optimistic.
+        metric: a metric of the task, or "loss", which is evaluated every `evaluate` steps of [record]. In a federation,
+            the clients of a round evaluate on their own data: "accuracy", "loss", or with the task `table` also "auc",
+            "brier", "calibration_error", "r2", "rmse" or "mean_absolute_error".
+        patience: number of consecutive evaluations without improvement after which the run ends; 0: never end early.
+        mode: "max" if higher values of the metric are better, "min" if lower ones are; "auto": inferred from the
+            metric's attribute `higher_is_better` or from its well-known name.
+        validation: fraction of the training data that is held out to select the model, such as 0.1; in a federation, of
+            each client's data. A task's own validation data take precedence. Without either, the model is selected on
+            the test data, which makes the test metrics optimistic.
     """
 
     metric: str | None = None
@@ -190,7 +191,7 @@ class EarlyStoppingSettings(_Settings):
         return self
 
     def with_direction(self, declared: Mapping[str, bool] | None = None) -> Self:
-        """Return the settings with the mode "min" or "max".
+        """Return the settings with the mode "auto" resolved to "min" or "max".
 
         Args:
             declared: directions that the task's metrics declare, by name.
@@ -203,19 +204,19 @@ class EarlyStoppingSettings(_Settings):
 
     @property
     def rises(self) -> bool:
-        """Whether more of the metric is better."""
+        """Whether higher values of the metric are better."""
         return self.with_direction().mode == "max"
 
 
 class RecordSettings(_Settings):
-    """What a run records, and every how many steps; 0 for never.
+    """What a run records, and at which interval in steps; 0 means never.
 
     Args:
         metrics: steps between two lines of `metrics.jsonl`.
-        evaluate: steps between two evaluations on the test data, of the model that the run would return if it ended
-            there. Real workers average for it where they need to. In `ad_psgd`, elastic runs and federations, which
-            can't wait for that, it is rank 0's. By default, federations evaluate in every round, or about 50 times if
-            there are more than 50 rounds.
+        evaluate: steps between two evaluations on the test data. The evaluated model is the one that the run would
+            return if it ended there; real workers average their models for it if necessary. `ad_psgd`, elastic runs and
+            federations can't wait for that, and evaluate rank 0's model. By default, federations evaluate in every
+            round, or about 50 times if there are more than 50 rounds.
         checkpoint: steps between two checkpoints; there is one after the last step, too. 0: none at all. Asynchronous
             programs take them at their next `barrier`.
         histogram: steps between two lines of `histogram.jsonl`: the distribution of the entries of rank 0's updates, or
@@ -232,13 +233,13 @@ class RecordSettings(_Settings):
 
 
 class DiagnosisSettings(_Settings):
-    """Why a run's model is good or bad: what may be computed to find out.
+    """Extra computation that is allowed for diagnosing why a run's model is good or bad.
 
     Args:
-        trials: the computation that experiments may take without asking if the result looks suspicious, as a multiple
-            of the run's own; they need about 20. Experiments on small trainings are always allowed, except with 0.
-        pooled: train the same model on one machine with all data, too, as many steps as the run has made.
-        mixed: simulate the same run again, with data that are equally mixed among the workers.
+        trials: compute budget for experiments that start without asking if the result looks suspicious, as a multiple
+            of the run's own compute; they need about 20. Experiments on small runs are always allowed, except with 0.
+        pooled: also train the same model on one machine with all data, for as many steps as the run has made.
+        mixed: simulate the same run again, with the data shuffled evenly among the workers.
     """
 
     trials: float = Field(default=0.05, ge=0, allow_inf_nan=False)
@@ -251,8 +252,8 @@ class SelfCheckSettings(_Settings):
 
     Args:
         enabled: Whether the comparison is made.
-        plain: What the run does without: "packing" of texts into one sequence, "accumulation" of gradients, and
-            "vectorising" of simulated workers. The self-check adds what differs from the plain loop.
+        plain: Optimizations that the run turns off: "packing" of texts into one sequence, "accumulation" of gradients,
+            and "vectorising" of simulated workers. The self-check adds any whose result differs from the plain loop.
     """
 
     enabled: bool = True
@@ -264,10 +265,11 @@ class AdversarySettings(_Settings):
 
     Args:
         f: number of Byzantine workers; None: the aggregator's `f`, at least one.
-        ranks: their ranks; None: the last f.
-        resample_each_step: draw f other workers in every step.
+        ranks: ranks of the Byzantine workers; None: the last f.
+        resample_each_step: draw a new set of f Byzantine workers in every step.
         start: first step of the attack, from 0.
-        knowledge: "own": their own updates; "all": those of all honest workers, too (an omniscient adversary).
+        knowledge: the updates that the attackers see. "own": only their own; "all": those of all honest workers, too
+            (an omniscient adversary).
     """
 
     f: int | None = Field(default=None, ge=0)
@@ -278,16 +280,16 @@ class AdversarySettings(_Settings):
 
 
 class ComparisonSettings(_Settings):
-    """Baselines that a federation's model is compared with at the end of the training.
+    """Baselines that a federation's model is compared with at the end of training.
 
     Args:
-        local_only: models that single clients train on their own data only.
-        pooled: the same training with the data of all clients in one place; simulations only.
+        local_only: whether to compare with models that single clients train on their own data only.
+        pooled: whether to compare with the same training run on all clients' data in one place; simulations only.
         clients: number of clients that train a local baseline and, with personalised models, are evaluated; a random
             sample if there are more. 0: no client is evaluated, and nothing is compared.
-        times: epochs of the local baseline, in multiples of a round's; None: as many as the client had that took part
-            most often.
-        samples: upper limit of the gradients of single samples that each baseline takes.
+        times: epochs of the local baseline, in multiples of one round's epochs; None: as many as the most frequently
+            selected client has trained.
+        samples: maximum number of per-sample gradients that each baseline may compute.
         during: evaluate the clients at every evaluation of a simulated run, not only at its end.
         patience: seconds that the clients of a real federation have for their evaluation, and again for their local
             baseline.
@@ -303,12 +305,12 @@ class ComparisonSettings(_Settings):
 
 
 class StudySettings(_Settings):
-    """The validation of a study's model, and the description of its rows.
+    """How a study's model is validated, and how its cohort is described.
 
     Args:
         folds: The number of folds of a cross-validation, at least 2; 0 for none.
         leave_one_site_out: Whether each site also tests a model that was fitted without it.
-        describe: Whether the cohort is described by outcome and site; None: with the program `regression`.
+        describe: Whether the cohort is described by outcome and site; None: only with the program `regression`.
         min_cell: The smallest count, other than 0, that is shown or can be derived.
         times: The grid of Kaplan-Meier curves, in the unit of the task's `time`; empty: chosen from the data.
         curves_by: A column of categories, each of which gets a Kaplan-Meier curve.
@@ -349,27 +351,29 @@ class FederationSettings(_Settings):
     """Timeouts and limits of a federation over a network; the defaults suit clients behind ordinary internet links.
 
     Args:
-        chunk: size of the pieces in which tensors travel, in bytes; after a disconnection, a piece is sent again whole.
-        keepalive: seconds after which each side shows again that it runs. A client from which nothing arrives for twice
-            as long, for instance because its machine sleeps, is taken for disconnected.
-        absence: seconds for which a client with an open request may be disconnected before the round continues without
-            it. In programs whose workers exchange messages: for which any client may be, before it has left the run.
-        reconnect_grace: the same for a client that has not reconnected yet since the server restarted.
-        answer: seconds that a client may take to reply to a request, or a worker to send another one a message.
+        chunk: size in bytes of the chunks in which tensors are sent; after a disconnection, the interrupted chunk is
+            sent again.
+        keepalive: seconds between two heartbeats of each side. A client that is silent for twice as long, for instance
+            because its machine sleeps, counts as disconnected.
+        absence: seconds that a client with an open request may be disconnected before the round continues without it.
+            In programs whose workers exchange messages: seconds before any disconnected client counts as having left
+            the run.
+        reconnect_grace: like `absence`, for a client that has not reconnected yet since the server restarted.
+        answer: seconds that a client may take to reply to a request, or a worker to send a message to another worker.
         stall: seconds without progress after which the upload of a reply times out.
         max_protocol_violations: number of malformed or forged messages after which a client is excluded from the run.
-        reconnect: seconds before a client's first attempt to reconnect; they double with each attempt, less a random
-            part.
-        reconnect_most: upper limit of the seconds between two attempts.
-        peers: clients download requests from each other, too, so that the server sends large models a few times only.
-            Server and clients may differ: those with `true` take part.
-        compare_data: clients compare codes and units of their data with the server's test data, and don't take part if
-            they differ. Server and clients may differ: those with `false` don't compare.
-        hours: in which a client takes part every day, by its clock, such as "20:00-06:00"; None: always. Each client
-            chooses its own.
-        line: bytes per second that a client sends or receives of models, at most, such as "2 Mbit/s"; None: no limit.
-            Each client chooses its own.
-        purpose: what the model is for, as clients and their reports show it.
+        reconnect: seconds before a client's first attempt to reconnect; the delay doubles with each attempt, minus a
+            random jitter.
+        reconnect_most: maximum seconds between two attempts to reconnect.
+        peers: whether clients also download requests from each other, so that the server sends a large model only a few
+            times. Server and clients may set this differently; only those with `true` take part.
+        compare_data: whether clients compare the codes and units of their data with the server's test data, and stay
+            out if they differ. Server and clients may set this differently; those with `false` don't compare.
+        hours: the daily time window in which a client takes part, in its local time, such as "20:00-06:00"; None:
+            always. Each client sets its own.
+        line: a client's bandwidth limit for sending and receiving models, in bytes per second or with a unit, such as
+            "2 Mbit/s"; None: no limit. Each client sets its own.
+        purpose: a description of the model's purpose, shown to clients and in their reports.
     """
 
     chunk: int = Field(default=1 << 20, ge=1 << 10, le=1 << 26)
@@ -400,7 +404,7 @@ class FederationSettings(_Settings):
 
     @model_serializer(mode="wrap")
     def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out later settings unless they are set: the hashes of stored recipes don't include them."""
+        """Serialize without newer settings that have their default, since the hashes of stored recipes lack them."""
         later = {"peers": False, "compare_data": True, "hours": None, "line": None, "purpose": ""}
         return {key: value for key, value in serialize(self).items() if key not in later or value != later[key]}
 
@@ -409,9 +413,9 @@ class AuditorSettings(_Settings):
     """An auditor, which has a copy of the data of some clients, and recomputes their masked updates.
 
     Args:
-        name: the name under which it is invited to the federation.
-        key: its public key, 64 hexadecimal digits, as `quorate federation key --auditor` prints it.
-        clients: the numbers of its clients; None: all.
+        name: the name under which the auditor is invited to the federation.
+        key: the auditor's public key, 64 hexadecimal digits, as `quorate federation key --auditor` prints it.
+        clients: the numbers of the clients that it audits; None: all.
     """
 
     name: str = Field(min_length=1, max_length=200)
@@ -420,19 +424,20 @@ class AuditorSettings(_Settings):
 
 
 class PrivacySettings(_Settings):
-    """What protects the updates of a federation's clients.
+    """Settings that protect the updates of a federation's clients.
 
     Args:
-        secure_aggregation: the server can read the sum of the updates only. `true`: by key holders; or a protocol's
-            name, or a table with its name and settings.
-        min_clients: number of updates in a sum below which clients and key holders refuse to reveal it.
+        secure_aggregation: whether the server can read only the sum of the updates. `true`: use the protocol with key
+            holders; or a protocol's name, or a table with its name and settings.
+        min_clients: minimum number of updates in a sum; clients and key holders refuse to reveal a sum of fewer.
         members: public keys of the clients that may take part, 64 hexadecimal digits each, by number; None: the first
             key of each client is accepted, and later ones that its certificate signs.
-        auditors: who recomputes masked updates for `audits` in a federation across machines, as tables with a `name`, a
-            public `key`, and the numbers of its `clients` unless it has all. Each client has one auditor.
-        bits: size of each number in a protected update.
-        value_range: largest absolute value of an entry of a protected update; running statistics may have any.
-        clip_norm: largest Euclidean norm of a client's update; longer ones are shortened to it.
+        auditors: the auditors that recompute masked updates for `audits` in a federation across machines, as tables
+            with a `name`, a public `key`, and the numbers of their `clients` (default: all). Each client has one
+            auditor.
+        bits: bits per element of a protected update.
+        value_range: largest absolute value of an entry of a protected update; running statistics are not limited.
+        clip_norm: largest Euclidean norm of a client's update; larger updates are clipped to it.
         clip_quantile: adapt `clip_norm` to this quantile of the updates' norms, 0.5 for the median; None: it is fixed.
         noise: where Gaussian noise is added. "central": by the server, to the sum; "distributed": by the clients, each
             a part of it, which secure aggregation adds up; "local": by each client, enough to protect it alone; "tree":
@@ -440,12 +445,13 @@ class PrivacySettings(_Settings):
         noise_multiplier: standard deviation of the noise, in multiples of `clip_norm`; 0: no noise.
         delta: probability with which the guarantee of epsilon may fail, in (epsilon, delta)-differential privacy.
         max_epsilon: the run ends before a client's epsilon exceeds this; None: no limit.
-        ledger: file, beside the recipe, in which clients are charged for the use of their data, so that several runs on
-            the same clients add up; None: the federation's, or in a simulation one for each run.
-        example_clip_norm: clients train by DP-SGD: largest norm of the gradient of a single example.
+        ledger: path, relative to the recipe, of the file that records each client's privacy spending, so that several
+            runs on the same clients add up; None: the federation's ledger, or in a simulation a separate one for each
+            run.
+        example_clip_norm: largest norm of a single example's gradient; if set, clients train by DP-SGD.
         example_noise_multiplier: standard deviation of the noise of DP-SGD, in multiples of `example_clip_norm`.
-        count_noise_multiplier: standard deviation of the noise on numbers of rows, by which sites that train by DP-SGD
-            agree on the columns of their tables, in multiples of what a row adds to them.
+        count_noise_multiplier: standard deviation of the noise on the row counts that sites training by DP-SGD use to
+            agree on their tables' columns, in multiples of one row's contribution.
     """
 
     secure_aggregation: bool | str | dict[str, Any] = False
@@ -467,16 +473,16 @@ class PrivacySettings(_Settings):
 
 
 def old_keys(model: type[BaseModel]) -> dict[str, str]:
-    """Return the old keys of renamed settings, by today's."""
+    """Return a mapping from the current key of each renamed setting to its old key."""
     aliases = {name: field.validation_alias for name, field in model.model_fields.items()}
     return {name: str(alias.choices[1]) for name, alias in aliases.items() if isinstance(alias, AliasChoices)}
 
 
 def table_name(whole: Mapping[str, Any], key: str) -> str:
-    """Return the name under which a recipe holds a table: today's or the old one.
+    """Return the name that a recipe uses for a table: the current name or the old one.
 
     Raises:
-        RecipeError: if it holds both.
+        RecipeError: if the recipe has both.
     """
     old = OLD_TABLES.get(key, key)
     if old == key or old not in whole:
@@ -487,7 +493,7 @@ def table_name(whole: Mapping[str, Any], key: str) -> str:
 
 
 def checked(key: str, model: type[BaseModel], table: Any) -> Any:
-    """Validate one of the recipe's tables of settings.
+    """Validate a recipe's table against a settings class, and return the settings.
 
     Args:
         key: the table's name in the recipe.

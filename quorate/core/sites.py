@@ -13,10 +13,11 @@ _Group = Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
 
 
 class Sites(BaseModel):
-    """Which workers are at one site.
+    """The assignment of workers to sites.
 
     Args:
-        ranks: of each site; by default as [[cluster.site]] describes them. A worker without a site is one of its own.
+        ranks: the worker ranks of each site; by default those of [[cluster.site]]. A worker that is not listed forms
+            its own site.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -24,10 +25,10 @@ class Sites(BaseModel):
     ranks: tuple[_Group, ...] = ()
 
     def of(self, size: int) -> tuple[tuple[int, ...], ...]:
-        """Return the ranks of each site of so many workers.
+        """Return the ranks of each site in a run of `size` workers; each unlisted worker forms its own site.
 
         Raises:
-            RecipeError: if there is no such worker, or it has two sites.
+            RecipeError: if a listed worker does not exist, or is in two sites.
         """
         placed = [rank for site in self.ranks for rank in site]
         unknown = sorted({rank for rank in placed if rank >= size})
@@ -38,9 +39,9 @@ class Sites(BaseModel):
             )
         if len(set(placed)) < len(placed):
             twice = next(rank for rank in placed if placed.count(rank) > 1)
-            raise RecipeError(f"worker {twice} stands in two sites", "name each worker once")
+            raise RecipeError(f"worker {twice} is listed in two sites", "name each worker once")
         return *self.ranks, *((rank,) for rank in range(size) if rank not in placed)
 
 
 ALONE = Sites()
-"""Each worker is a site of its own."""
+"""The assignment in which each worker forms its own site."""

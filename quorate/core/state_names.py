@@ -1,6 +1,6 @@
-"""The state of codecs in checkpoints: by the names of the model's parameters.
+"""Store the state of codecs in checkpoints under the names of the model's parameters.
 
-It is the branch `exchange` of a worker's own state. A tensor there with one entry per parameter of the model, such as a
+That state is the branch `exchange` of a worker's own state. A flat tensor there that covers all parameters, such as a
 residual, is split into tensors with the parameters' names and shapes, so that it can be read and loaded without the
 flat layout.
 """
@@ -19,21 +19,21 @@ from quorate.core.trees import Tree, branch, flatten, leaves, map_tree, nest
 EXCHANGE = "exchange"
 _OUTER = "outer"  # the state of an outer optimizer, which is empty at first, and covers running statistics, too
 RESIDUALS = ("residual", "momentum")
-"""Names under which codecs keep a part of this worker's updates that has not been sent yet."""
+"""The state keys under which codecs keep the part of this worker's updates that has not been sent yet."""
 
 
 def split(own: Tree, layout: Layout) -> Tree:
-    """Return a worker's own state with the state of codecs under the names of the parameters; without copies."""
+    """Return a worker's own state with the codecs' flat tensors split into views by parameter name."""
     return _with(own, lambda state: named(state, layout))
 
 
 def joined(own: Tree, layout: Layout) -> Tree:
-    """Invert `split`, also for a part of the state or one that was not split; the state of codecs is copied."""
+    """Invert `split`: copy the codec state back into flat tensors. Partial or unsplit states are accepted, too."""
     return _with(own, lambda state: flat(state, layout))
 
 
 def named(tree: Tree, layout: Layout) -> Tree:
-    """Return a state in which tensors with an entry for each parameter are under the parameters' names; no copies."""
+    """Replace each flat tensor (d,) in a tree by a subtree of views, keyed by parameter name."""
     return {
         name: named(each, layout)
         if not isinstance(each, Tensor)
@@ -45,10 +45,11 @@ def named(tree: Tree, layout: Layout) -> Tree:
 
 
 def flat(tree: Tree, layout: Layout) -> Tree:
-    """Invert `named`, also for a state that is flat already; tensors are copied."""
+    """Concatenate each subtree that is keyed by parameter names into a flat tensor (d,); copy all other tensors."""
     shapes = {name: shape for name, shape, _ in layout.places}
 
     def join(tree: Tree) -> Tensor | Tree:
+        """Concatenate a subtree if it matches the model's parameters; otherwise recurse into it."""
         held = flatten(tree)
         if not shapes or {name: tensor.shape for name, tensor in held.items()} != shapes:
             return flat(tree, layout)
@@ -58,12 +59,12 @@ def flat(tree: Tree, layout: Layout) -> Tree:
 
 
 def copied(own: Tree) -> Tree:
-    """Copy the state of codecs, which they write to in place, and nothing else of a worker's own state."""
+    """Return a worker's own state with the codec state cloned, since codecs modify it in place; the rest is shared."""
     return _with(own, lambda tree: map_tree(Tensor.clone, tree))
 
 
 def of_newcomer(own: Tree) -> Tree:
-    """Return the initial state of a new worker: a copy of another's, without residuals, which would be sent twice."""
+    """Return a new worker's initial state: another worker's, with residuals zeroed so that they aren't sent twice."""
 
     def cleared(tree: Tree) -> Tree:
         return {
@@ -79,7 +80,7 @@ def of_newcomer(own: Tree) -> Tree:
 
 
 def clear_residuals(state: Tree, entries: Sequence[slice]) -> None:
-    """Set some entries of the residuals in a codec's state to 0, in place."""
+    """Zero the given slices of the residuals in a codec's state, in place."""
     for name, each in state.items():
         if not isinstance(each, Tensor):
             clear_residuals(each, entries)
@@ -89,18 +90,20 @@ def clear_residuals(state: Tree, entries: Sequence[slice]) -> None:
 
 
 def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
-    """Return a saved state with the frozen parameters that `forward` changes, which releases before 0.4 did not save.
+    """Extend a saved state by the frozen parameters that `forward` changes, which releases before 0.4 did not save.
 
-    They begin with their initial values again, as they did when such a release resumed a run.
+    They restart from their initial values, as they did when such a release resumed a run.
 
     Args:
         given: The program's initial state.
+        held: The saved state.
     """
     named = {} if layout.module is None else dict(layout.module.named_parameters())
     first = layout.numel - layout.buffers
     end = next((start for name, _, start in layout.places if start >= first and name in named), layout.numel)
 
     def complete(initial: Tensor | Tree | None, saved: Tensor | Tree) -> Tensor | Tree:
+        """Append the missing trailing entries to a saved flat tensor from the initial one; recurse into subtrees."""
         if not isinstance(saved, Tensor):
             return add_frozen(initial, saved, layout) if isinstance(initial, Mapping) else saved
         is_short = isinstance(initial, Tensor) and (initial.shape, saved.shape) == ((layout.numel,), (end,))
@@ -115,10 +118,10 @@ def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
 
 
 def misfit(given: Tree, held: Tree) -> tuple[str, str | None] | None:
-    """Compare a program's initial state and the saved one from which it is to resume.
+    """Check whether a saved state (`held`) matches a program's initial state (`given`) in names, shapes and dtypes.
 
     Returns:
-        The difference, in words, and a hint; None if the program can resume from `held`.
+        A description of the first difference and a hint; None if the program can resume from `held`.
     """
     found = dict(leaves(held))
     for name, tensor in leaves(given):
@@ -132,11 +135,13 @@ def misfit(given: Tree, held: Tree) -> tuple[str, str | None] | None:
 
 
 def _differs(name: str) -> tuple[str, str | None]:
+    """Return the problem and the hint for a state entry that does not match the checkpoint."""
     if name.startswith(f"{EXCHANGE}."):
         return f"it is from other codecs, whose state has `{name}`", "restore [[codec]], or begin a new run"
     return f"`{name}` differs", None
 
 
 def _with(own: Tree, change: Callable[[Tree], Tree]) -> Tree:
+    """Return a worker's own state with a function applied to its `exchange` branch, the state of the codecs."""
     state = own.get(EXCHANGE)
     return {**own, EXCHANGE: change(state)} if isinstance(state, Mapping) and state else own

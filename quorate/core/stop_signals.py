@@ -1,6 +1,6 @@
-"""Ctrl-C, SIGTERM and SIGHUP during a run, which can defer them until it has written a checkpoint.
+"""Handling of Ctrl-C, SIGTERM and SIGHUP during a run, which can defer them until it has written a checkpoint.
 
-A signal often arrives twice: once for the process group, and once from a launcher that passes it on. So further signals
+A signal often arrives twice: once for the process group, and once from a launcher that forwards it. So further signals
 are ignored while a run stops, except a second Ctrl-C.
 """
 
@@ -22,7 +22,7 @@ from quorate.core.errors import RunError
 VARIABLE = "QUORATE_STOP_SECONDS"
 """The environment variable with the seconds for which a run may continue after a signal, to reach a checkpoint."""
 EXIT_STATUSES = (129, 130, 143)
-"""Of a process that SIGHUP, Ctrl-C or SIGTERM has stopped."""
+"""The exit statuses of a process that SIGHUP, Ctrl-C or SIGTERM has stopped."""
 _SECONDS = 25.0  # Slurm, Kubernetes and torchrun kill a process 30 seconds after SIGTERM
 _DUPLICATE = 1.0  # seconds within which another SIGINT is a copy of the first one
 _handling: list[StopSignals] = []
@@ -32,12 +32,12 @@ class StopSignals:
     """The signals that this process has received during a run; see `handle_signals`.
 
     Raises:
-        RunError: if `QUORATE_STOP_SECONDS` is no number of seconds.
+        RunError: if `QUORATE_STOP_SECONDS` is not a valid number of seconds.
     """
 
     def __init__(self) -> None:
         self.seconds = _read_seconds()
-        """For which a signal may be deferred."""
+        """Seconds for which a signal may be deferred."""
         self.deferred = False
         """Whether a signal is only noted, for a later `interrupt` or `interrupt_soon`."""
         self.requested = False
@@ -53,6 +53,7 @@ class StopSignals:
         self._sent, self._raised_at = False, math.inf
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Handle a stop signal: record it, and interrupt the main thread unless it is deferred or a duplicate."""
         if os.getpid() != self._process:  # a forked child has inherited this handler
             signal.signal(number, self._before[number])
             signal.raise_signal(number)
@@ -75,18 +76,20 @@ class StopSignals:
             self.interrupt()
 
     def note(self, number: int) -> bool:
-        """Note a signal, and return whether it is a second Ctrl-C; several threads may each note the same signal."""
+        """Record a signal, and return whether it is a second Ctrl-C; several threads may each record the same
+        signal.
+        """
         self.requested, now = True, time.monotonic()
         self.wakeups.put(None)
         return number == signal.SIGINT and now - self._first_ctrl_c.setdefault(threading.get_ident(), now) > _DUPLICATE
 
     def interrupt(self) -> NoReturn:
-        """Raise, in the main thread, what the signal would have raised; KeyboardInterrupt if there was none."""
+        """Raise the signal's exception in the main thread: SystemExit, or otherwise KeyboardInterrupt."""
         self.interrupted, self.deferred, self._raised_at = True, False, time.monotonic()
         raise SystemExit(self._error.code) if isinstance(self._error, SystemExit) else KeyboardInterrupt
 
     def interrupt_soon(self) -> None:
-        """Have the main thread call `interrupt`, wherever it is; for other threads.
+        """From another thread, signal the main thread so that it calls `interrupt`.
 
         Call this repeatedly: a signal that arrives just before the main thread begins to wait does not wake it.
         """
@@ -96,6 +99,7 @@ class StopSignals:
 
     @contextmanager
     def _installed(self) -> Iterator[None]:
+        """Install the handlers for SIGTERM, SIGINT and SIGHUP within the context, and restore the old ones on exit."""
         numbers = [getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)]
         handlers = {number: signal.getsignal(number) for number in numbers}
         self._before = {number: each for number, each in handlers.items() if each not in (signal.SIG_IGN, None)}
@@ -127,7 +131,7 @@ def handle_signals() -> Iterator[None]:
 
 
 def current(*, any_thread: bool = False) -> StopSignals | None:
-    """Return the signals of the run in the main thread; None if there is none, or if another thread asks."""
+    """Return the active run's `StopSignals`; None if there is none, or outside the main thread unless `any_thread`."""
     allowed = any_thread or threading.current_thread() is threading.main_thread()
     return next(reversed(_handling), None) if allowed else None
 
@@ -140,7 +144,7 @@ def is_requested() -> bool:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Defer signals to the end of a short piece of work; only a second Ctrl-C interrupts it."""
+    """Defer stop signals until the end of a short block; only a second Ctrl-C interrupts it."""
     signals = current()
     if signals is None or signals.deferred:
         yield
@@ -155,6 +159,7 @@ def uninterrupted() -> Iterator[None]:
 
 
 def _read_seconds() -> float:
+    """Read from `QUORATE_STOP_SECONDS` how long a run may continue after a stop signal."""
     text = os.environ.get(VARIABLE) or str(_SECONDS)
     try:
         seconds = float(text)

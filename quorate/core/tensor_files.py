@@ -62,5 +62,5 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
 
 
 def align(tensor: Tensor) -> Tensor:
-    """Return a tensor that is aligned like a new one: the last bits of a matrix product may depend on that."""
+    """Copy a tensor if it is not 64-byte aligned, since alignment can affect the rounding of matrix products."""
     return tensor.clone() if tensor.data_ptr() % _ALIGNMENT else tensor

@@ -1,7 +1,7 @@
-"""Numbers as TensorBoard events, written by the calling thread.
+"""Write scalar metrics as TensorBoard events, synchronously in the calling thread.
 
-`tensorboardX.SummaryWriter` hands events to two threads. An exception in the midst of it, such as that of Ctrl-C, can
-leave it in a state in which closing it waits for ever.
+`tensorboardX.SummaryWriter` passes events to two background threads. An exception during that, such as Ctrl-C, can
+leave it in a state in which closing it hangs forever.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from pathlib import Path
 
 
 class TensorBoardEvents:
-    """Writes numbers by step.
+    """Writes scalar metrics by step to a TensorBoard event file.
 
     Args:
-        folder: of the event files.
-        after: the steps done when a resumed run goes on; TensorBoard hides later ones of earlier files.
+        folder: the folder of the event files.
+        after: the step from which a run resumes; TensorBoard hides later steps of earlier files.
     """
 
     def __init__(self, folder: Path, after: int) -> None:
@@ -33,7 +33,7 @@ class TensorBoardEvents:
             self._file.write(Event(wall_time=now, step=after + 1, session_log=start).SerializeToString())
 
     def write(self, step: int, values: dict[str, float]) -> None:
-        """Write the numbers of one step."""
+        """Write the scalar metrics of one step."""
         from tensorboardX.proto.event_pb2 import Event
         from tensorboardX.summary import scalar
 

@@ -1,7 +1,7 @@
-"""Text for terminals and logs, in which control characters are shown instead of obeyed.
+"""Escape control characters in text for terminals and logs.
 
-Names of columns, classes and sites, and the reasons that other machines give, are written by other people. A terminal
-would let them clear the screen, overwrite a line, or reverse the order of its letters.
+Names of columns, classes and sites, and error reasons from other machines, are written by other people. Unescaped, they
+could clear the screen, overwrite a line, or reverse the text direction.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ def escape_controls(text: str) -> str:
 
 
 def escape_line(text: str) -> str:
-    """Return a text as a single line without control characters, so that no part of it passes for another line."""
+    """Escape control characters and newlines, so that no part of a text can pose as a separate line."""
     return escape_controls(text).replace("\n", r"\n")
 
 
 def escape_paragraph(text: str) -> str:
-    """Return a text without control characters, in which all lines after the first are indented."""
+    """Escape control characters, and indent all lines after the first."""
     return re.sub(r"\n(?!  )", "\n  ", escape_controls(text))

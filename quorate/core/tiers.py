@@ -1,6 +1,6 @@
-"""The tiers that a trained model is divided among, in the order of the data's way: device, edge, cloud.
+"""The tiers among which a trained model is split, in the order in which data flows: device, edge, cloud.
 
-Their speeds are given, or follow from the times that this machine takes.
+A tier's speed is either given, or derived from times measured on this machine.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ Watts = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
 class Tier(BaseModel):
-    """A machine that computes some of the units of a model.
+    """A machine that computes a part of a split model.
 
     Args:
-        name: of the tier.
+        name: the tier's name.
         speed: floating-point operations per second.
-        memory_rate: bytes per second at which it reads parameters, which may take longer than to compute.
-        measured_factor: in place of `speed`: how many times as long as this machine it takes.
-        memory: bytes that a part of a language model may take there; by default, there is enough.
+        memory_rate: bytes per second at which it reads parameters, which may take longer than the computation.
+        measured_factor: its slowdown relative to this machine; an alternative to `speed`.
+        memory: bytes available for its part of a language model; unlimited by default.
         uplink: bytes per second to the next tier; the last tier needs none.
-        round_trip: seconds that an empty message to the next tier and its answer take, as `ping` shows them.
-        busy_watts: power while it computes; needed of the first tier for the objective "energy", as are the next two.
+        round_trip: round-trip time to the next tier in seconds, as `ping` shows it.
+        busy_watts: power while it computes; the objective "energy" needs all three powers of the first tier.
         idle_watts: power while it waits.
         radio_watts: power while it sends.
     """
@@ -54,7 +54,7 @@ class Tier(BaseModel):
 
     @property
     def has_power(self) -> bool:
-        """Whether its power is described."""
+        """Whether all three power values are given."""
         return None not in (self.busy_watts, self.idle_watts, self.radio_watts)
 
 

@@ -1,4 +1,4 @@
-"""What torchrun, or another launcher, tells its processes by their environment."""
+"""Read the environment variables that torchrun, or another launcher, sets for its processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 ON_CLUSTER = "torchrun --nnodes N --node-rank R --master-addr IP"
-"""How a command starts on each of N machines: its own number from 0, and the first one's address."""
+"""The command prefix for each of N machines, with the machine's index from 0 and the first machine's address."""
 _DEFAULT_PORT = "29500"
 
 
@@ -16,7 +16,7 @@ def under_torchrun() -> bool:
 
 
 def find_local_rank(rank: int) -> int:
-    """Return the number of this process among the ranks of its machine.
+    """Return this process's local rank, its index among the ranks on its machine.
 
     A launcher that sets no `LOCAL_RANK`, such as a PyTorchJob of Kubernetes, starts one process in each container.
     """
@@ -29,14 +29,18 @@ def count_local_ranks(size: int) -> int:
 
 
 def _read_local(*names: str, alone: int, without_launcher: int) -> int:
-    """Return the first of some variables, of which all but torchrun's count only under a launcher."""
+    """Return the first of the named environment variables that is set, as an integer.
+
+    Without a launcher, only the first name counts, and the default is `without_launcher`. Under a launcher, the default
+    is `alone`.
+    """
     if not under_torchrun():  # all ranks are on this machine
         return int(os.environ.get(names[0], without_launcher))
     return int(next((os.environ[name] for name in names if name in os.environ), alone))
 
 
 def again() -> str:
-    """Return how torchrun was started on this machine, so that another command runs on the same ones."""
+    """Reconstruct this machine's torchrun command prefix, so that another command can run on the same machines."""
     machines, each = os.environ.get("GROUP_WORLD_SIZE"), os.environ.get("LOCAL_WORLD_SIZE", "1")
     if machines is None:  # another launcher
         return ON_CLUSTER

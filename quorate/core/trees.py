@@ -8,7 +8,7 @@ from typing import Union
 from torch import Tensor
 
 Tree = Mapping[str, Union[Tensor, "Tree"]]
-"""Names to tensors or further trees, as checkpoints store them."""
+"""A mapping from names to tensors or subtrees, as checkpoints store it."""
 
 
 def leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Tensor]]:
@@ -22,7 +22,7 @@ def leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Tensor]]:
 
 
 def flatten(tree: Tree) -> dict[str, Tensor]:
-    """Return dotted names to tensors."""
+    """Flatten a tree into a dict from dotted names to tensors."""
     return dict(leaves(tree))
 
 

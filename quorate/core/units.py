@@ -24,7 +24,7 @@ GRAMS = tuple(Unit(sign, 1000.0**power) for power, sign in enumerate(("µg", "mg
 
 
 def unit_of_seconds(largest: float) -> Unit:
-    """Return the unit for times up to `largest` seconds; minutes and hours from two on."""
+    """Return the display unit for times up to `largest` seconds; minutes and hours are used from 2 min and 2 h."""
     fitting = [unit for unit in SECONDS if largest >= (unit.worth if unit.worth <= 1 else 2 * unit.worth)]
     if fitting:
         return fitting[-1]
@@ -69,11 +69,12 @@ def money(value: float | None, currency: str | None = None) -> str:
 
 
 def _largest_below(units: Sequence[Unit], largest: float) -> Unit:
+    """Return the largest unit that does not exceed a value, or the smallest unit if all do."""
     return [unit for unit in units if largest >= unit.worth or unit is units[0]][-1]
 
 
 def count(value: float | None) -> str:
-    """Format a whole number with commas between the thousands."""
+    """Format an integer with thousands separators."""
     if value is None:
         return NOTHING
     return f"{value:,.0f}" if math.isfinite(value) else str(value)
@@ -85,11 +86,12 @@ def share(value: float | None) -> str:
 
 
 def plain(value: float | None) -> str:
-    """Format a number without unit with four significant digits."""
+    """Format a unitless number with four significant digits."""
     return NOTHING if value is None else f"{value:.4g}"
 
 
 def _amount(value: float | None, choose: Callable[[float], Unit]) -> str:
+    """Format a value with about three significant digits, in the unit that `choose` selects."""
     if value is None:
         return NOTHING
     if not math.isfinite(value):

@@ -1,4 +1,4 @@
-"""Notices what the user's code reads: files, the names in folders, and environment variables.
+"""Track the inputs that the user's code reads: files, folder listings and environment variables.
 
 Each input has a name: the absolute path of a file, the path of a folder followed by a separator, `$NAME` of a variable,
 or `$` for all variables. Python has audit events (PEP 578) for opening and listing. It has none for `os.environ`,
@@ -22,7 +22,7 @@ from quorate.core.library_files import is_library_file
 VARIABLE = "$"
 """The prefix of the names of environment variables."""
 WRITING = os.O_WRONLY | os.O_TRUNC | os.O_EXCL
-"""The flags with which a file is opened whose earlier content is not read."""
+"""The `open` flags that show that a file's existing content is not read."""
 _ACCESSORS = ("os", "posixpath", "collections.abc", "_collections_abc", __name__)
 _NOT_FOR_USER = ("quorate", "importlib", "linecache")
 _PATH_FUNCTIONS = (
@@ -58,11 +58,12 @@ def watch_inputs(on_input: Callable[[str], None]) -> Iterator[None]:
 
 
 def read_variable(name: str) -> str | None:
-    """Return the value of an input that begins with `$`; None if the variable is not set."""
+    """Return the environment variable of an input name `$NAME`, or None if unset; `$` alone returns all of them."""
     return repr(sorted(os.environ.items())) if name == VARIABLE else os.environ.get(name.removeprefix(VARIABLE))
 
 
 def _wrap(owner: Any, name: str, notice: Callable[..., None]) -> None:
+    """Patch a function so that `notice` is called first with the same arguments, until the last watcher exits."""
     original = getattr(owner, name)
 
     @functools.wraps(original, updated=())
@@ -84,6 +85,7 @@ def _install_hook() -> None:
 
 
 def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Audit hook: report folders that are listed, and files that are opened for reading, to the watchers."""
     if not _watchers:
         return
     if event in ("os.listdir", "os.scandir"):
@@ -93,16 +95,19 @@ def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _notice_path(path: Any, suffix: str = "") -> None:
+    """Report a file or folder that the user's code accesses to the watchers, as an absolute path."""
     if isinstance(path, str | bytes | os.PathLike):
         _notice(lambda: os.path.abspath(os.fsdecode(path)).rstrip(os.sep) + suffix, through_libraries=True)
 
 
 def _notice_variable(name: Any) -> None:
+    """Report an environment variable that the user's code reads directly to the watchers."""
     if isinstance(name, str | bytes):  # libraries read many variables without effect, such as those of the terminal
         _notice(lambda: VARIABLE + os.fsdecode(name), through_libraries=False)
 
 
 def _notice(get_name: Callable[[], str], through_libraries: bool) -> None:
+    """Pass an input's name to all watchers if the user's code caused the access; ignore nested calls."""
     if getattr(_thread, "is_busy", False):
         return
     _thread.is_busy = True
@@ -116,7 +121,7 @@ def _notice(get_name: Callable[[], str], through_libraries: bool) -> None:
 
 
 def _is_called_by_user(frame: FrameType | None, through_libraries: bool) -> bool:
-    """Return whether the user's code has caused a call, and neither Quorate nor an import."""
+    """Return whether a call stack leads back to the user's code, rather than to Quorate or an import."""
     while frame is not None:
         module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
         if module not in _ACCESSORS:

@@ -33,12 +33,12 @@ def list_user_modules() -> dict[str, str]:
 
 
 class _Import(NamedTuple):
-    """A user's module, as it was when it was first noticed.
+    """A record of a user's module at the time when it was first seen.
 
     Args:
-        spec: Its `__spec__`, which `importlib.reload` replaces.
-        version: The size and the time of modification of its file.
-        is_ours: Whether it was imported for a recipe, and not by the user's own program.
+        spec: The module's `__spec__`, which `importlib.reload` replaces.
+        version: The size and modification time of the module's file.
+        is_ours: Whether Quorate imported the module for a recipe, rather than the user's own program.
     """
 
     spec: Any
@@ -49,10 +49,11 @@ class _Import(NamedTuple):
 _MOST_INPUTS = 10_000  # of one import; each is checked whenever a recipe is read
 _imports: dict[str, _Import] = {}
 _inputs: dict[str, object] = {}
-"""The versions of the inputs that the modules of recipes have read and may keep, by name."""
+"""The versions of the inputs that recipes' modules have read and may have cached, by input name."""
 
 
 def _read_version(path: str) -> tuple[int, int] | None:
+    """Return a file's size and modification time, to detect changes; None if it can't be accessed."""
     try:
         status = os.stat(path)
     except OSError:
@@ -66,7 +67,7 @@ def _get_spec(name: str) -> Any:
 
 @contextmanager
 def track_imports() -> Iterator[None]:
-    """Note the user's modules that are imported within the context as those of a recipe; see `forget_changed`."""
+    """Record the user's modules imported within the context as belonging to a recipe; see `forget_changed`."""
     before, began = set(sys.modules), time.time_ns()
     try:
         yield
@@ -78,7 +79,7 @@ def track_imports() -> Iterator[None]:
 
 @contextmanager
 def track_inputs() -> Iterator[None]:
-    """Note the imports within the context, and what the user's code reads there; see `forget_changed`."""
+    """Record the imports, and the files and variables that user code reads, in the context; see `forget_changed`."""
     names = list[str]()
     try:
         with track_imports(), watch_inputs(names.append):
@@ -89,15 +90,16 @@ def track_inputs() -> Iterator[None]:
 
 
 def _read_input(name: str) -> object:
+    """Return a value that changes when an input does: a variable's value, or a path's size and modification time."""
     if name.startswith(VARIABLE):
         return read_variable(name)
     return os.path.isdir(name) if os.path.isdir(name) and not name.endswith(os.sep) else _read_version(name)
 
 
 def list_stale() -> dict[str, str]:
-    """Return the files of modules that have changed since they were imported, by the names of the modules.
+    """Return the files of user modules that have changed since they were imported, by module name.
 
-    Of a module that the user's program has imported, only changes after the first call are noticed.
+    For a module that the user's own program has imported, only changes after the first call are detected.
     """
     stale = {}
     for name, path in list_user_modules().items():
@@ -110,10 +112,11 @@ def list_stale() -> dict[str, str]:
 
 
 def forget_changed() -> None:
-    """Have the modules of recipes imported again when they are next needed, if one may be out of date.
+    """Unload the modules imported for recipes if any may be out of date, so that they are imported again on next use.
 
-    That is so if a module of the user has changed, or a file or an environment variable that one has read. All of them
-    are forgotten, since each may hold objects of another. Modules that the user's program has imported are kept.
+    That is the case if a user's module has changed, or a file or environment variable that one of them has read. All
+    are unloaded together, since each may hold objects of another. Modules that the user's own program has imported are
+    kept.
     """
     known = dict(_imports)
     stale = list_stale()

@@ -127,14 +127,14 @@ def test_speeds_are_drawn_once_a_node_or_anew_each_step():
         ({"kind": "slow", "factor": 2.0}, 'a slow needs `lasts`, e.g. lasts = "2 s"'),
         (
             {"kind": "slow", "lasts": 1.0},
-            "a slow needs `factor`, how many times as long computing takes, e.g. factor = 3.0",
+            'a "slow" event needs `factor`, the slowdown of computation, e.g. factor = 3.0',
         ),
-        ({"kind": "pause", "lasts": 1.0, "factor": 2.0}, 'a pause has no `factor`; "slow" has one'),
+        ({"kind": "pause", "lasts": 1.0, "factor": 2.0}, 'a pause has no `factor`; only a "slow" event has one'),
         (
             {"kind": "crash", "lasts": "1 s"},
             'a crash has no `lasts`; an event of the kind "join" brings a rank back',
         ),
-        ({"kind": "crash", "others": [2]}, 'a crash has no `others`; "cut" has them'),
+        ({"kind": "crash", "others": [2]}, 'a crash has no `others`; only a "cut" event has them'),
         ({"kind": "cut", "others": [1]}, "it names rank 1 twice"),
         ({"kind": "crash", "ranks": [3, 3]}, "it names rank 3 twice"),
         ({"kind": "pause", "lasts": 0.0}, "Input should be greater than 0"),

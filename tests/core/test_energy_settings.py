@@ -49,7 +49,7 @@ def test_a_stored_recipe_gives_them_again(tmp_path):
     ("table", "problem"),
     [
         ({"watts": {"idle": 20}}, "`watts.busy`: field required"),
-        ({"watts": {"idle": 20, "busy": 5}}, "at least as much while `busy` as while `idle`, 20 W"),
+        ({"watts": {"idle": 20, "busy": 5}}, "the `busy` power must be at least the `idle` power, 20 W"),
         ({"watts": 20}, r"`watts`: .* an object"),
         ({"pue": 0.9}, "`pue`: input should be greater than or equal to 1, got 0.9"),
         ({"price": {"kwh": -1}}, "`price.kwh`: input should be greater than or equal to 0, got -1"),

@@ -58,7 +58,7 @@ def test_a_ragged_message_is_described_without_its_rows():
 @pytest.mark.parametrize(
     ("tensors", "tag", "expected"),
     [
-        ([torch.zeros(3)], 0, "needs a tag from 1"),
+        ([torch.zeros(3)], 0, "needs a tag of 1 or more"),
         ([torch.zeros(3)] * 7, 1, "at most 6 tensors"),
         ([torch.tensor(1.0)], 1, "none a scalar"),
         ([torch.zeros(1).expand(1 << 28, 2)], 1, "send it in pieces"),

@@ -125,7 +125,7 @@ def test_modules_that_were_imported_before_the_finder_have_their_old_names(early
 
 def test_a_table_that_names_what_is_gone_says_so(early, monkeypatch):
     monkeypatch.setattr(table, "ARGUMENTS", {"early": {"Bin.of": {"wide": "width"}}})
-    with pytest.raises(ImportError, match=r"`quorate\.early` has no 'Bin': write its name of today in"):
+    with pytest.raises(ImportError, match=r"`quorate\.early` has no 'Bin': write its current name in"):
         install()
 
 
