@@ -14,24 +14,24 @@ from quorate.tasks import logits
 from quorate.training.loss_calls import LossCall, LossCalls
 
 OF_CLASSES = (functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss, functional.kl_div)
-"""Torch's losses of a score for each class."""
+"""Torch's multi-class losses, which take one score per class."""
 THRESHOLDS: dict[Callable[..., Any], float] = {
     functional.binary_cross_entropy: 0.5,
     functional.binary_cross_entropy_with_logits: 0.0,
     functional.multilabel_soft_margin_loss: 0.0,
     functional.soft_margin_loss: 0.0,
 }
-"""Torch's losses of two classes, with the score above which the second is predicted."""
+"""Torch's binary losses, each with the score above which the positive class is predicted."""
 
 
 @dataclass(frozen=True)
 class Accuracy:
-    """The share of correct predictions, as a metric: (output, y) -> float; nan if no label counts.
+    """The fraction of correct predictions, as a metric: (output, y) -> float; nan if all labels are ignored.
 
     Args:
-        threshold: the score above which the second of two classes is predicted; None: the largest score is.
-        dimension: of the classes among the scores.
-        ignored: a label that does not count.
+        threshold: the score above which the positive class is predicted in a binary task; None: predict by argmax.
+        dimension: the class dimension of the scores.
+        ignored: a label value to ignore, such as padding.
         shift: whether the scores at one position predict the label at the next.
         loss: if given, scores and labels are those that it passes to one of torch's loss functions.
         is_masked: whether that loss masks some of the terms that torch returns to it.
@@ -49,12 +49,12 @@ class Accuracy:
         return correct / total if total else float("nan")
 
     def count(self, output: Any, y: Tensor) -> tuple[int, int]:
-        """Return the number of correct predictions, and that of all."""
+        """Return the number of correct predictions and the total number of predictions."""
         predicted, labels = self.predict(output, y)
         return int((predicted == labels).sum()), len(labels)
 
     def predict(self, output: Any, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the predicted classes (k,) and the true ones (k,), for all labels that count."""
+        """Return the predicted classes (k,) and the true classes (k,), for all labels that are not ignored."""
         if self.loss is None:
             return self._predict(logits(output), y)
         calls, kept = find_counted_terms(self.loss, output, y) if self.is_masked else (None, None)
@@ -67,18 +67,19 @@ class Accuracy:
         return torch.cat([none, *(each for each, _ in found)]), torch.cat([none, *(each for _, each in found)])
 
     def list_labels(self, y: Tensor) -> Tensor:
-        """Return the true classes (k,) that count, if `loss` is None."""
+        """Return the true classes (k,) that are not ignored; only valid if `loss` is None."""
         labels, kept = self._label(y, self.threshold is None and y.is_floating_point())
         return labels[kept]
 
     def _label(self, y: Tensor, is_soft: bool) -> tuple[Tensor, Tensor]:
-        """Return the class of each label, and whether it counts."""
+        """Convert targets to class indices, and return them with a mask of those that are not ignored."""
         y = y.argmax(dim=self.dimension if y.dim() > 1 else 0) if is_soft else y
         y = y[..., 1:] if self.shift else y
         kept = torch.ones_like(y, dtype=torch.bool) if self.ignored is None else y != self.ignored
         return (y if self.threshold is None else y > 0.5).long(), kept
 
     def _predict(self, scores: Tensor, y: Tensor, counted: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Return the predicted and the true classes for scores and targets, without ignored and masked positions."""
         is_soft = self.threshold is None and y.shape == scores.shape
         if self.threshold is None:
             predicted = scores.argmax(dim=self.dimension if scores.dim() > 1 else 0)
@@ -92,10 +93,10 @@ class Accuracy:
         return predicted[kept], labels[kept]
 
     def describe(self, per_sample: bool) -> str:
-        """Return what is counted, for a note.
+        """Return a note for the user that explains how this accuracy is computed.
 
         Args:
-            per_sample: whether a sample has one label.
+            per_sample: whether each sample has exactly one label.
         """
         rule = "the class with the largest score is predicted"
         if self.threshold is not None:
@@ -111,10 +112,11 @@ class Accuracy:
 
 
 def find_counted_terms(loss: Callable[[Any, Any], Tensor], output: Any, y: Tensor) -> tuple[list[LossCall], Tensor]:
-    """Return the calls of a loss that reduces torch's terms itself, and which terms its value depends on."""
+    """Run a loss that reduces torch's unreduced terms itself; return its torch calls and a mask of the terms used."""
     terms = list[Tensor]()
 
     def substitute(result: Tensor) -> Tensor:
+        """Replace a torch loss's result by ones that require grad, to find out which terms affect the final value."""
         terms.append(torch.ones_like(result, requires_grad=True))
         return terms[-1].clone()
 
@@ -128,13 +130,13 @@ def find_counted_terms(loss: Callable[[Any, Any], Tensor], output: Any, y: Tenso
 
 
 def select_class_calls(calls: Sequence[LossCall]) -> list[LossCall]:
-    """Return the calls that compare scores with labels; `kl_div` beside another loss compares with a teacher."""
+    """Select the classification losses among the calls; skip `kl_div` next to another one, as that is distillation."""
     found = [call for call in calls if call.function in OF_CLASSES or call.function in THRESHOLDS]
     return [call for call in found if call.function is not functional.kl_div] or found
 
 
 def _scores(call: LossCall, output: Any) -> Tensor:
-    """Return the scores of a call; the model's own, if the loss only adjusts them by a margin or a prior."""
+    """Return the scores to predict from: the call's, or the model's output if the loss only adds a margin or prior."""
     if call.function not in OF_CLASSES or not isinstance(output, Tensor) or output.shape != call.scores.shape:
         return call.scores
     return output if output.dim() == 2 and not torch.equal(call.scores, -output) else call.scores

@@ -1,4 +1,4 @@
-"""Finds the accuracy that belongs to a task's loss.
+"""Infer from a task's loss how its accuracy must be computed.
 
 Shapes alone don't tell whether outputs are logits or probabilities, which label is ignored, or whether labels are
 shifted. The loss does: `resolve_accuracy` applies it to one batch, and records what it passes to torch's losses.
@@ -31,16 +31,16 @@ _SIGMOIDS = frozenset(["sigmoid", "sigmoid_", "expit", "log_sigmoid", "softplus"
 
 
 class _NoAccuracy(Exception):
-    """The reason why a task has no accuracy."""
+    """Raised with the reason why accuracy can't be computed for a task."""
 
 
 def resolve_accuracy(task: Task, objective: Objective) -> Task:
-    """Return a task whose metric `accuracy` fits its loss, or is left out; a note says which.
+    """Return the task with its `accuracy` metric adapted to its loss, or removed; a note on the task says which.
 
-    Other metrics stay as they are, also a user's own of that name.
+    Other metrics are unchanged, including a user's own metric of that name.
 
     Args:
-        objective: the task's model, which may be on the device "meta"; it does not change.
+        objective: the task's model and loss, possibly on the "meta" device; it is not modified.
     """
     names = [name for name, metric in task.metrics.items() if metric is accuracy]
     if not names or task.train.of_parties:  # a party can't apply the model, or even count the rows, by itself
@@ -59,7 +59,7 @@ def resolve_accuracy(task: Task, objective: Objective) -> Task:
 
 
 def _is_plain(task: Task, data: Data) -> bool:
-    """Return whether the loss is torch's cross-entropy as it is by default, of which shapes tell everything."""
+    """Return whether the loss is torch's default cross-entropy or NLL on class indices, which needs no probing."""
     function, options = unwrap_loss(task.loss) or (None, {})
     if function not in (functional.cross_entropy, functional.nll_loss):
         return False
@@ -67,11 +67,11 @@ def _is_plain(task: Task, data: Data) -> bool:
 
 
 def _probe(objective: Objective, data: Data) -> tuple[Accuracy, str]:
-    """Apply the model and the loss to a few samples, and return the accuracy and a note on it."""
+    """Run the model and the loss on a few samples, and return the matching `Accuracy` and a note that describes it."""
     device = next((each.device for each in objective.parameters()), torch.device("cpu"))
     x, y = next(iter(data.batches(_PROBED)))
     if not isinstance(y, Tensor):
-        raise _NoAccuracy("the targets are not one tensor; name a metric of your own")
+        raise _NoAccuracy("the targets are not a single tensor; name a metric of your own")
     objective.eval()
     try:
         with torch.no_grad(), preserved("cpu" if device.type == "meta" else device), LossCalls() as in_model:
@@ -114,6 +114,7 @@ def _read_targets(data: Data) -> list[Tensor]:
 
 
 def _has_only(targets: Sequence[Tensor], *values: int) -> bool:
+    """Return whether all targets contain only the given values."""
     return all(bool(torch.isin(each.double(), torch.tensor(values).double()).all()) for each in targets)
 
 
@@ -129,7 +130,7 @@ def _are_distributions(targets: Sequence[Tensor], dimension: int = 1) -> bool:
 
 
 def _rule_of(call: LossCall, targets: Sequence[Tensor]) -> Accuracy:
-    """Return the accuracy of the arguments of a call."""
+    """Return the `Accuracy` rule (threshold, class dimension, ignored label) implied by one call of a torch loss."""
     if call.function in OF_CLASSES:
         is_soft = call.target.shape == call.scores.shape
         dimension = -1 if call.function is functional.kl_div else 1
@@ -140,6 +141,7 @@ def _rule_of(call: LossCall, targets: Sequence[Tensor]) -> Accuracy:
 
 
 def _has_one_class_each(targets: Sequence[Tensor]) -> bool:
+    """Return whether the targets are single-label: class distributions, or one label per sample."""
     return _are_distributions(targets) or all(each.dim() == 1 for each in targets)
 
 
@@ -150,7 +152,7 @@ def _follow_loss(
     y: Tensor,
     targets: Sequence[Tensor],
 ) -> Accuracy:
-    """Return the accuracy of a loss function that calls torch's."""
+    """Infer the `Accuracy` for a loss function from the torch losses that it calls."""
     rules = {_rule_of(call, targets) for call in calls}
     rule = _rule_of(calls[0], targets)
     if unwrap_loss(loss) is not None:
@@ -170,13 +172,13 @@ def _follow_loss(
 
 
 def _list_paddings(targets: Sequence[Tensor]) -> list[float]:
-    """Return the labels that are usual for padding: the smallest three, and the largest."""
+    """Return the label values that might be padding: the three smallest and the largest."""
     labels = torch.cat([each.unique() for each in targets]).unique().tolist()
     return list(dict.fromkeys([*labels[:3], labels[-1]]))
 
 
 def _is_ignored(loss: Callable[[Any, Any], Tensor], output: Any, y: Tensor, label: float) -> bool:
-    """Return whether a loss does not depend on the outputs where the targets have a label."""
+    """Return whether a loss ignores a label value, i.e. has zero gradient if all targets have that value."""
     if not isinstance(output, Tensor):
         return False
     scores = torch.rand(output.shape, dtype=output.dtype, generator=Rand(0).generator()).requires_grad_()
@@ -186,18 +188,20 @@ def _is_ignored(loss: Callable[[Any, Any], Tensor], output: Any, y: Tensor, labe
 
 
 def _match_own_loss(calls: Sequence[LossCall], output: Any, y: Tensor, targets: Sequence[Tensor]) -> Accuracy:
-    """Return the accuracy of a model that computes its loss itself."""
+    """Infer the `Accuracy` for a model that computes its own loss, from the torch losses that it calls."""
     for each in calls:
         call = each._replace(scores=each.scores.cpu(), target=each.target.cpu())
         if reduction_of(call.options) == "none" and y.dim() > 1:
             raise _NoAccuracy("the model may mask some labels in its loss; name a metric of your own")
         if (found := _align(call, _rule_of(call, targets), output, y)) is not None:
             return found
-    raise _NoAccuracy("the model's loss is not of its `logits` and the labels as they are; name a metric of your own")
+    raise _NoAccuracy(
+        "the model's loss is not computed directly from its `logits` and the labels; name a metric of your own"
+    )
 
 
 def _align(call: LossCall, rule: Accuracy, output: Any, y: Tensor) -> Accuracy | None:
-    """Return the accuracy that makes the same predictions of a model's output as a rule makes of a call's arguments."""
+    """Find an `Accuracy` on the model's output that reproduces a rule's predictions on a loss call; None if none."""
     expected = rule.predict(call.scores, call.target)
     thresholds = [None] if rule.threshold is None else [rule.threshold, 0.5 - rule.threshold]
     # The labels decide about the shift: a new model may predict the same class everywhere.
@@ -221,13 +225,13 @@ def _infer_from_shapes(
     calls: Sequence[LossCall],
     is_squashed: bool,
 ) -> Accuracy:
-    """Return the accuracy of a loss that calls none of torch's losses of classes.
+    """Infer the `Accuracy` from shapes and target values, for a loss that calls no torch classification loss.
 
     Args:
-        calls: of torch's other losses.
+        calls: the recorded calls of other torch losses.
         is_squashed: whether the model applies a sigmoid, and the loss does not.
     """
-    unknown = _NoAccuracy("the loss does not show how outputs and labels belong together; name a metric of your own")
+    unknown = _NoAccuracy("the loss does not show how outputs map to labels; name a metric of your own")
     try:
         scores = logits(output)
     except Exception:

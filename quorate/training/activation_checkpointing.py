@@ -28,11 +28,11 @@ _ROUNDING = 1e-2  # of a repeated forward pass on a GPU in half precision, relat
 
 
 class ActivationCheckpoints:
-    """The modules of a model whose activations are computed again.
+    """Activation checkpointing for selected modules of a model: they are recomputed in the backward pass.
 
     Args:
         model: The model.
-        chosen: True for its blocks; names of modules, patterns of names, or names of classes.
+        chosen: True for the model's blocks, or a list of module names, name patterns or class names.
         changing: The names of the buffers and frozen parameters that a forward pass changes.
 
     Raises:
@@ -47,11 +47,11 @@ class ActivationCheckpoints:
 
     @contextmanager
     def apply(self, is_weighted: bool = False, *, verify: bool = True) -> Iterator[None]:
-        """Checkpoint the modules in a forward pass. The first pass compares their two computations; see `verify`.
+        """Checkpoint the modules within the context; the first pass checks that recomputing gives the same outputs.
 
         Args:
-            is_weighted: Whether terms of the loss get weights, which a module would lack when it is computed again.
-            verify: Whether this pass may be the first one.
+            is_weighted: Whether loss terms are reweighted in this pass, which a recomputed module would miss.
+            verify: Whether this pass may serve as the first pass, which is checked; see `verify`.
         """
         is_first = verify and is_weighted not in self._verified
         before = [(module, vars(module).get("forward")) for module in self.modules.values()]
@@ -77,6 +77,7 @@ class ActivationCheckpoints:
             )
 
     def _call(self, name: str, forward: Callable[..., Any], compare: bool, /, *args: Any, **named: Any) -> Any:
+        """Run a module's `forward` under torch's `checkpoint`; if `compare`, record a recomputation that differs."""
         from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
         if not torch.is_grad_enabled():
@@ -84,6 +85,7 @@ class ActivationCheckpoints:
         first, keys, count = list[list[Tensor]](), list(named), len(args)
 
         def compute(*given: Any) -> Any:
+            """Call `forward` with the flattened arguments, and compare a recomputed output with the first one."""
             output = forward(*given[:count], **dict(zip(keys, given[count:], strict=True)))
             if compare:
                 first.append(_sample_entries(output))
@@ -121,7 +123,7 @@ def _are_close(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
 
 
 def _find_blocks(model: nn.Module) -> dict[str, nn.Module]:
-    """Return the entries of a model's outermost `nn.ModuleList`s, or else of its `nn.Sequential`s that have layers."""
+    """Return the entries of a model's outermost `nn.ModuleList`s, or else `nn.Sequential`s, that have submodules."""
     for kind in (nn.ModuleList, nn.Sequential):
         entries = {id(each) for module in model.modules() if isinstance(module, kind) for each in module}
         found = {
@@ -138,7 +140,7 @@ def _find_blocks(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def _find_named(model: nn.Module, keys: Sequence[str]) -> dict[str, nn.Module]:
-    """Return the modules that have one of some names, patterns or classes; a list stands for its entries."""
+    """Return the modules that match the given names, patterns or class names; a container yields its entries."""
     modules, found = dict(list(model.named_modules())[1:]), dict[str, nn.Module]()
     for key in keys:
         matching = [name for name, each in modules.items() if fnmatchcase(name, key) or type(each).__name__ == key]
@@ -150,7 +152,7 @@ def _find_named(model: nn.Module, keys: Sequence[str]) -> dict[str, nn.Module]:
         }
         if not inner:
             known = {*modules, *(type(each).__name__ for each in modules.values())}
-            raise RecipeError(f"{SETTING}: `{key}` is no module or class of the model", suggestion(key, known))
+            raise RecipeError(f"{SETTING}: `{key}` is not a module or class of the model", suggestion(key, known))
         found |= inner
     return _keep_outermost(found)
 
@@ -161,6 +163,8 @@ def _is_called(module: nn.Module) -> bool:
 
 
 def _keep_outermost(modules: dict[str, nn.Module]) -> dict[str, nn.Module]:
+    """Drop the modules that are nested in another of the given modules."""
+
     def is_inner(name: str) -> bool:
         return any(name[:place] in modules for place, letter in enumerate(name) if letter == ".")
 
@@ -168,7 +172,7 @@ def _keep_outermost(modules: dict[str, nn.Module]) -> dict[str, nn.Module]:
 
 
 def _require_stateless(model: nn.Module, modules: dict[str, nn.Module], changing: Collection[str]) -> None:
-    """Refuse modules with running statistics, which would count each batch twice."""
+    """Reject modules with running statistics, which recomputation would update twice per batch."""
     states = {id(each): name for name, each in (*model.named_buffers(), *model.named_parameters()) if name in changing}
     for name, module in modules.items():
         for each in (*module.buffers(), *module.parameters()):

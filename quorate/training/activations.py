@@ -1,4 +1,4 @@
-"""What one part of a model gives the next: a tensor, or several if there are connections past a layer."""
+"""Activations passed from one part of a model to the next: a tensor, or a tuple if there are skip connections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Activations = Tensor | tuple[Tensor, ...]
 
 
 def each_of(activations: Activations) -> tuple[Tensor, ...]:
-    """Return the tensors as a tuple."""
+    """Return activations as a tuple of tensors, wrapping a single tensor."""
     return activations if isinstance(activations, tuple) else (activations,)
 
 
@@ -20,12 +20,12 @@ def of_each(function: Callable[[Tensor], Tensor], activations: Activations) -> A
 
 
 def differentiable(activations: Activations) -> Activations:
-    """Return the tensors that have a derivative: all but integers and flags; a single one as it is."""
+    """Keep only the floating-point tensors of a tuple of activations; return a single tensor unchanged."""
     if isinstance(activations, tuple):
         return tuple(each for each in activations if each.is_floating_point())
     return activations
 
 
 def size_of(activations: Activations) -> int:
-    """Return the number of bytes."""
+    """Return the total size of the activations in bytes."""
     return sum(each.numel() * each.element_size() for each in each_of(activations))

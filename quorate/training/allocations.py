@@ -18,17 +18,17 @@ from quorate.core.memory import LARGEST_IN_HEAP
 
 
 class Allocations(TorchDispatchMode):
-    """A context that follows the storages that are created in it, until they are freed.
+    """A dispatch mode that tracks the tensor storages created within it, until they are freed.
 
     Args:
-        weigh: The bytes that a new tensor stands for, given the tensor and the bytes of its storage.
+        weigh: A function from a new tensor and its storage's bytes to the bytes to count for it.
 
     Attributes:
-        held: Bytes of all storages that are alive.
+        held: Bytes of all live storages.
         peak: The largest value of `held` so far.
-        heap: The largest sum so far of the storages that come from the C library's heap. A run keeps that memory when
-            they are freed; see `quorate.core.memory.keep_freed_memory`.
-        mapped: The largest sum so far of the other storages, which go back to the system when they are freed.
+        heap: The peak bytes of the storages on the C library's heap. A run keeps that memory when they are freed; see
+            `quorate.core.memory.keep_freed_memory`.
+        mapped: The peak bytes of the other storages, whose memory returns to the system when they are freed.
         operators: The number of operators that have been called.
     """
 
@@ -57,19 +57,20 @@ class Allocations(TorchDispatchMode):
         return result
 
     def add_mapped(self, size: float) -> None:
-        """Count bytes of a large tensor that are written to for the first time, and so begin to take memory."""
+        """Count bytes of a large tensor that are written for the first time, and thus become resident."""
         self._add(size, is_in_heap=False)
 
     def release_heap(self) -> None:
-        """Count what `quorate.core.memory.release_freed_memory` does: the heap shrinks to the storages in it."""
+        """Account for `quorate.core.memory.release_freed_memory`: the heap shrinks to its live storages."""
         self._resident, self.heap, self.mapped = self.resident, self._in_heap, self.held - self._in_heap
 
     @property
     def resident(self) -> float:
-        """The most memory that a process takes which repeats these allocations."""
+        """The peak resident memory, in bytes, of a process that repeats these allocations."""
         return max(self._resident, self.heap + self.mapped)
 
     def _add(self, size: float, is_in_heap: bool) -> None:
+        """Add bytes (negative when freed) to the current totals, and update the peaks."""
         self.held += size
         self._in_heap += size * is_in_heap
         self.peak, self.heap = max(self.peak, self.held), max(self.heap, self._in_heap)
@@ -81,7 +82,7 @@ class Allocations(TorchDispatchMode):
 
 
 def _find_dense(value: Any) -> Iterator[Tensor]:
-    """Yield the tensors with a storage among the arguments or results of an operator."""
+    """Yield the dense tensors among the nested arguments or results of an operator."""
     if isinstance(value, Tensor):
         if not (value.is_sparse or value.is_sparse_csr or value.is_mkldnn):
             yield value

@@ -14,10 +14,10 @@ from quorate.core.memory import release_freed_memory
 
 
 class Backward:
-    """Backward passes by `loss.backward()`, with which hooks and activation checkpointing work as in a plain loop.
+    """Runs backward passes by `loss.backward()`, so that hooks and activation checkpointing work as in a plain loop.
 
     Args:
-        parameters: by name, in the order of the layout.
+        parameters: the model's parameters by name, in the order of the layout.
     """
 
     def __init__(self, layout: Layout, parameters: Mapping[str, nn.Parameter]) -> None:
@@ -29,7 +29,7 @@ class Backward:
         self._begun = set[str]()
 
     def __call__(self, loss: Tensor) -> list[Tensor]:
-        """Return the gradient of each parameter; 0 of a frozen or unused one. See also `add_into`."""
+        """Return the gradient of each parameter; zeros for a frozen or unused one. See also `add_into`."""
         for parameter in self._parameters.values():
             parameter.grad = None
         if self._sums is not None:
@@ -47,21 +47,22 @@ class Backward:
         return gradients
 
     def _note_unused(self, unused: list[str]) -> None:
+        """Record the parameters that have had no gradient in any pass of this batch so far."""
         self._unused = frozenset(unused) if self._unused is None else self._unused.intersection(unused)
 
     @property
     def may_add(self) -> bool:
-        """Whether `add_into` is possible: a user's hook may read the `grad` of other parameters."""
+        """Whether `add_into` is safe; it is not if a user's hook might read the `grad` of other parameters."""
         return not any(each._post_accumulate_grad_hooks for each in self._parameters.values())
 
     @property
     def is_adding(self) -> bool:
-        """Whether a pass returns the sums of the gradients since `begin_sum`."""
+        """Whether `add_into` is active, so that a pass returns the gradients accumulated since `begin_sum`."""
         return self._sums is not None
 
     @contextmanager
     def add_into(self, flat: Tensor) -> Iterator[None]:
-        """Let passes sum their gradients in a flat tensor (d,), which need not be initialised, and return its views.
+        """Within the context, accumulate gradients in a flat tensor (d,), maybe uninitialised; passes return its views.
 
         Each gradient is moved there as soon as it is complete, so that the gradients never exist twice.
         """
@@ -72,13 +73,15 @@ class Backward:
             self._sums = None
 
     def begin_sum(self) -> None:
-        """Let the next pass overwrite the sums of `add_into`."""
+        """Restart the accumulation of `add_into`: the next pass overwrites the sums instead of adding to them."""
         self._begun.clear()
 
     def _add_gradients(self, loss: Tensor, sums: Mapping[str, Tensor]) -> list[Tensor]:
+        """Run a backward pass that adds each parameter's gradient to `sums` as soon as it is ready; return the sums."""
         used, written, half = set[str](), 0, self._layout.numel // 2
 
         def move(name: str, parameter: Tensor) -> None:
+            """Move a parameter's `grad` into its sum, and free it."""
             nonlocal written
             gradient, parameter.grad = parameter.grad, None
             if gradient is not None:
@@ -105,13 +108,13 @@ class Backward:
         return [sums[name] for name in self._parameters]
 
     def begin_batch(self) -> None:
-        """Forget the passes so far."""
+        """Start a new batch by resetting the record of unused parameters."""
         self._unused = None
 
     def end_batch(self, flat: Tensor) -> frozenset[str]:
-        """Return the names of the parameters that got a gradient in no pass of the batch.
+        """Finish a batch, and return the names of the parameters that got no gradient in any of its passes.
 
-        A forward pass may give a parameter other memory, as in `weight.data = weight.data.renorm(...)`. The new values
+        A forward pass may rebind a parameter's memory, as in `weight.data = weight.data.renorm(...)`. The new values
         are copied to the flat parameters (d,), which the optimizer updates.
         """
         start = flat.data_ptr()
@@ -123,7 +126,9 @@ class Backward:
 
     @property
     def sequential(self) -> str | None:
-        """Why a pass that is vectorised or written by hand would give another result; None if no reason is known."""
+        """The reason why a vectorised or hand-written backward pass would give another result; None if none is
+        known.
+        """
         if self._has_unused:
             return "some parameters get no gradient"
         if any(each._backward_hooks or each._post_accumulate_grad_hooks for each in self._parameters.values()):

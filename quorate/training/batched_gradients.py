@@ -1,4 +1,4 @@
-"""Gradients of many replicas in one vectorised pass, by `torch.vmap`, which is as fast as a backward pass by hand."""
+"""Gradients of many replicas in one pass with `torch.vmap`, which is as fast as a hand-written backward pass."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ _CACHED = 1 << 22  # entries of parameters, gradients or inputs in one pass: wha
 
 
 def vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]) -> list[tuple[float, Tensor] | Exception]:
-    """Compute the gradients of many workers, with batches of one size, in one pass.
+    """Compute the gradients of many workers with equal batch sizes in one vectorised pass.
 
     Args:
-        requests: the arguments of as many calls of `gradient`.
+        requests: (parameters, batch) for each worker, as `gradient` takes them.
 
     Returns:
-        What the calls would return, up to rounding; a TaskError where a loss is not finite.
+        (loss, gradient) for each request, equal to separate calls up to rounding; a TaskError where a loss is not
+        finite.
     """
     if any(batch.normalizers is not None for _, batch in requests):
         return [_compute_alone(gradient, *each) for each in requests]
@@ -43,6 +44,7 @@ def vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]) -> 
 
 
 def _compute_alone(gradient: Gradient, parameters: Tensor, batch: Batch) -> tuple[float, Tensor] | Exception:
+    """Compute one worker's loss and gradient without vectorising; return a `QuorateError` instead of raising it."""
     try:
         return gradient(parameters, batch)
     except QuorateError as error:
@@ -50,7 +52,7 @@ def _compute_alone(gradient: Gradient, parameters: Tensor, batch: Batch) -> tupl
 
 
 def models_at_once(gradient: Gradient, batch: int) -> int:
-    """Return how many models, at least 2, one pass should take, so that it stays near the processor's caches."""
+    """Return how many models (at least 2) to vectorise in one pass, so that it roughly fits the CPU caches."""
     return max(2, _CACHED // max(gradient.layout.numel, batch * gradient.data.x[0].numel(), 1))
 
 
@@ -58,7 +60,7 @@ def stacked_gradients(gradient: Gradient, parameters: Tensor, indices: Tensor) -
     """Compute the gradients of n models, each on a batch of its own.
 
     Args:
-        gradient: of which `sequential` is None.
+        gradient: the task's gradient function; its `sequential` must be None.
         parameters: (d,), shared by all models, or (n, d).
         indices: (n, b), positions in the training data.
 
@@ -82,7 +84,7 @@ def stacked_gradients(gradient: Gradient, parameters: Tensor, indices: Tensor) -
 
 
 def _split(losses: Tensor, rows: Tensor) -> Iterator[tuple[float, Tensor] | Exception]:
-    """Yield (loss, gradient) of each replica, a TaskError where the loss is not finite."""
+    """Yield (loss, gradient) for each replica, or a TaskError where the loss is not finite."""
     if losses.isfinite().all():
         yield from zip(losses.tolist(), rows.unbind(), strict=True)
         return

@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 
 class CallMode(TorchFunctionMode):
-    """A context in which `call` receives each call of a function of torch. Compiled models run eagerly in it."""
+    """A context that routes every torch function call through `call`. Compiled models run eagerly in it."""
 
     def __enter__(self) -> Self:
         """Begin to receive calls."""
@@ -35,7 +35,7 @@ class CallMode(TorchFunctionMode):
         return self.call(func, args, kwargs or {})
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
-        """Return the result of a call."""
+        """Handle one intercepted torch function call and return its result; subclasses implement this."""
         raise NotImplementedError
 
 

@@ -21,12 +21,12 @@ class DataShards:
 
     Args:
         data: the training data.
-        partition: how it is divided.
+        partition: the function that divides the data among the workers.
         size: number of workers.
         rand: the run's random stream.
 
     Raises:
-        RecipeError: if the partition does not support so many workers.
+        RecipeError: if the partition does not support this number of workers.
     """
 
     def __init__(self, data: Data, partition: Partition, size: int, rand: Rand) -> None:
@@ -37,7 +37,7 @@ class DataShards:
         self.shards: list[Tensor] = whole if data.absent else partition(data, size, rand.fold("partition"))
         self.sizes = [len(shard) for shard in self.shards]
         self.weights: Sequence[float] | None = None
-        """Each worker's share of the samples; they sum to 1. None if all are equal."""
+        """Each worker's fraction of the samples; they sum to 1. None if all are equal."""
         if len(set(self.sizes)) > 1:
             self.weights = tuple(count / sum(self.sizes) for count in self.sizes)
         drawn = data.sampling_weights
@@ -45,7 +45,7 @@ class DataShards:
         self._epochs: dict[int, tuple[int, Tensor]] = {}
 
     def with_shards(self, shards: Sequence[Tensor]) -> DataShards:
-        """Return a copy with other samples in the shards, as many per worker."""
+        """Return a copy that uses the given shards, which must have the same sizes as the current ones."""
         replaced = copy(self)
         replaced.shards, replaced._epochs = list(shards), {}
         return replaced
@@ -70,12 +70,12 @@ class DataShards:
         """Return the indices (b,) of a worker's next samples; see `indices`.
 
         Args:
-            drawn: the number of samples that it has drawn before.
+            drawn: the number of samples that the worker has already drawn.
         """
         shard, samples = self.shards[rank], self.sizes[rank]
         if size >= samples:
             return shard
-        if shard.stride() == (0,):  # one index, repeated: of another organisation's samples, the number alone is known
+        if shard.stride() == (0,):  # one repeated index: only the count of another organisation's samples is known
             return shard[:size]
         first, last = drawn, drawn + size
         pieces = []
@@ -87,6 +87,7 @@ class DataShards:
         return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
 
     def _order(self, rank: int, epoch: int) -> Tensor:
+        """Return a worker's sample indices in the random order of an epoch; the latest epoch is cached."""
         cached = self._epochs.get(rank)
         if cached is None or cached[0] != epoch:
             shard, generator = self.shards[rank], self._rand.fold("batch", rank, epoch).generator()

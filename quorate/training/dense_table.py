@@ -1,7 +1,7 @@
-"""One server's share of an embedding table, allocated whole: memory is fixed from the start, and no lookup probes.
+"""One server's shard of an embedding table, fully preallocated: memory is fixed, and lookups need no hash probing.
 
-A row and the optimizer's state of it lie side by side, so that they cost one cache miss. An untouched row has
-all bits set, which is a NaN that no computation returns.
+A row and its optimizer state are adjacent, so that they cost one cache miss. An untouched row has all bits set, which
+is a NaN that no computation returns.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ _SCANNED = 1 << 18  # rows that are searched for touched ones at a time
 
 
 class DenseTable:
-    """The rows whose ids leave one remainder modulo the number of servers, with the methods of `EmbeddingTable`.
+    """A preallocated table of the rows whose ids are equal modulo the number of servers; used like `EmbeddingTable`.
 
     Args:
-        initial: ids (k,) -> the first values (k, width) of rows.
+        initial: A function from ids (k,) to the rows' initial values (k, width).
         initial_state: The optimizer's state of a row before its first gradient; see `EmbeddingTable`.
         ids: The ids of all rows of this server.
         saved: A `snapshot` to restore.
@@ -51,7 +51,7 @@ class DenseTable:
         return places.mul_(self._range.step).add_(self._range.start)
 
     def read(self, ids: Tensor) -> Tensor:
-        """Return rows (k, width) without creating any."""
+        """Return the rows (k, width) of ids, using initial values for untouched rows without storing them."""
         records = self._records.take(self._place(ids).numpy())
         rows, missing = self._unpack(records)[0], torch.from_numpy(np.flatnonzero(self._is_untouched(records)))
         if len(missing):
@@ -59,7 +59,7 @@ class DenseTable:
         return rows
 
     def touch(self, ids: Tensor) -> Tensor:
-        """Return the places (k,) of rows with distinct ids (k,); untouched ones get their initial values."""
+        """Return the storage positions (k,) of distinct ids (k,), initialising the rows that were untouched."""
         places = self._place(ids)
         new = np.flatnonzero(self._is_untouched(self._records.take(places.numpy())))
         if len(new):
@@ -68,7 +68,7 @@ class DenseTable:
         return places
 
     def at(self, places: Tensor) -> tuple[Tensor, Tree]:
-        """Return the rows (k, width) at places, and the optimizer's state of them, as copies."""
+        """Return copies of the rows (k, width) at storage positions, and of their optimizer state."""
         rows, *state = self._unpack(self._records.take(places.numpy()))
         if self._scalars is None:
             return rows, {}
@@ -76,7 +76,7 @@ class DenseTable:
         return rows, nest(scalars | dict(zip(self._initial_state, state, strict=True)))
 
     def write(self, places: Tensor, rows: Tensor, state: Tree) -> None:
-        """Write rows, and the optimizer's state of them, to places."""
+        """Write rows and their optimizer state to storage positions."""
         tensors = dict(leaves(state))
         self._scalars = {name: tensor for name, tensor in tensors.items() if not tensor.dim()}
         self._store(places.numpy(), [rows, *(tensors[name] for name in self._initial_state)])
@@ -95,16 +95,17 @@ class DenseTable:
         return found
 
     def _unpack(self, records: np.ndarray) -> list[Tensor]:
-        """Return the rows and each tensor of their state, (k, width) each."""
+        """Split packed records into the rows and each tensor of their optimizer state, (k, width) each."""
         values = records.view(self._like.numpy().dtype).reshape(-1, 1 + len(self._initial_state), self._like.shape[1])
         return [torch.from_numpy(values[:, part].copy()) for part in range(values.shape[1])]
 
     def _store(self, places: np.ndarray, parts: list[Tensor]) -> None:
+        """Pack rows and their optimizer state into records, and write them to storage positions."""
         values = np.concatenate([part.numpy() for part in parts], axis=1)
         self._records.put(places, values.reshape(-1).view(self._records.dtype))
 
 
 def count_row_bytes(like: Tensor, initial_state: Tree) -> int:
-    """Return the bytes of one row like those of (n, width), with the optimizer's state of it."""
+    """Return the bytes of one row of `like` (n, width), including its optimizer state."""
     tensors = 1 + sum(tensor.dim() > 0 for _, tensor in leaves(initial_state))
     return tensors * like.shape[1] * like.element_size()

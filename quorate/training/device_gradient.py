@@ -20,7 +20,7 @@ from quorate.training.gradient import Batch, Gradient
 
 
 class DeviceGradient(Gradient):
-    """A `Gradient` that takes parameters on any device, and returns the gradient on theirs."""
+    """A `Gradient` that accepts parameters on any device, and returns the gradient on that same device."""
 
     @property
     def device(self) -> torch.device:
@@ -55,10 +55,10 @@ class DeviceGradient(Gradient):
 
 
 def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callable[..., Tensor]:
-    """Return a loss whose tensors, such as class weights, are on a device; the given one stays, for evaluations.
+    """Return a copy of a loss with its tensors, such as class weights, on a device; the original is unchanged.
 
     Raises:
-        RecipeError: if it has parameters, and the device is a GPU.
+        RecipeError: if the loss has trainable parameters, and the device is a GPU.
     """
     if torch.device(device).type == "cpu":
         return loss

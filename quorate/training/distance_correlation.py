@@ -1,6 +1,6 @@
-"""Distance correlation of a layer's outputs and the model's inputs, as a measure and as a loss (NoPeek).
+"""Distance correlation of a layer's outputs and the model's inputs, as a metric and as a loss (NoPeek).
 
-It is 0 for independent variables, and 1 if one is a scaled, turned and shifted copy of the other. The usual estimator
+It is 0 for independent variables, and 1 if one is a scaled, rotated and shifted copy of the other. The usual estimator
 is biased: between independent samples of many dimensions, it is close to 1. This one is unbiased up to the
 normalisation, so that its mean over batches is what the layer reveals. A single value may be below 0: between
 independent samples of many dimensions, its standard deviation is about sqrt(2 / (n (n - 3))), or 0.023 for n = 64.
@@ -28,19 +28,19 @@ def distance_correlation(x: Tensor, z: Tensor) -> Tensor:
     """Return the bias-corrected squared distance correlation of two samples, differentiable in both.
 
     Args:
-        x: (n, ...), floating-point numbers.
-        z: (n, ...), row i belongs to row i of x.
+        x: the first sample, floating-point, of shape (n, ...).
+        z: the second sample, of shape (n, ...); row i is paired with row i of x.
 
     Returns:
         A scalar, at most 1; 0 if all rows of x or of z are equal.
 
     Raises:
-        RecipeError: if there are fewer than 4 rows, or x and z differ in their number.
+        RecipeError: if there are fewer than 4 rows, or x and z have different numbers of rows.
     """
     if len(x) != len(z) or len(x) < MIN_SAMPLES:
         raise RecipeError(
             f"distance correlation needs at least {MIN_SAMPLES} pairs of samples, got {len(x)} and {len(z)} samples",
-            "a larger `batch`",
+            "use a larger `batch`",
         )
     a, b = centred_distances(x), centred_distances(z)
     variances = (a * a).sum() * (b * b).sum()
@@ -68,8 +68,8 @@ class DistanceCorrelationLoss:
     """NoPeek: the sum of weight * distance correlation between a model's inputs and the outputs of some layers.
 
     Args:
-        model: that holds the layers.
-        weights: by the layer's name, as `named_modules` has it.
+        model: the model that contains the layers.
+        weights: the loss weight of each layer, by its name in `named_modules`.
 
     Raises:
         RecipeError: if the model has no such layer.
@@ -86,7 +86,7 @@ class DistanceCorrelationLoss:
         self._layers = {name: layers[name] for name in weights}
 
     def apply(self, forward: Callable[[Any], Any], x: Any) -> tuple[Any, Tensor]:
-        """Return forward(x), which runs the layers, and the loss."""
+        """Run `forward(x)` while capturing the layers' outputs; return its result and the distance correlation loss."""
         outputs = dict[str, Any]()
 
         def keep(name: str) -> Callable[..., None]:
@@ -101,10 +101,10 @@ class DistanceCorrelationLoss:
         return result, sum((self.of_layer(name, x, outputs.get(name)) for name in self.weights), torch.zeros(()))
 
     def of_layer(self, name: str, x: Any, output: Any) -> Tensor:
-        """Return weight * distance correlation of one layer.
+        """Return one layer's weight times the distance correlation between the input and the layer's output.
 
         Raises:
-            RecipeError: if the input or the layer's output is no tensor of floating-point numbers.
+            RecipeError: if the input or the layer's output is not a floating-point tensor.
         """
         for what, value in (("the model's input", x), (f"the output of `{name}`", output)):
             if not isinstance(value, Tensor) or not value.is_floating_point():

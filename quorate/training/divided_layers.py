@@ -1,7 +1,7 @@
-"""Tensor parallelism: which layers of a model are divided among workers, and the share of them that one worker holds.
+"""Tensor parallelism: which layers of a model are sharded among workers, and the shard that one worker holds.
 
-A part of a pipeline becomes segments: either each worker computes a summand of the output, or all compute the same. See
-`quorate.tasks.tensor_parallel`.
+Each part of a pipeline is split into segments. In a segment, either each worker computes a partial sum of the output,
+or all workers compute the same. See `quorate.tasks.tensor_parallel`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Gradient, describe_exception
 
 Rule = Callable[[Any, Share], nn.Module]
-"""Returns a worker's share of a unit, which it may change."""
+"""A sharding rule: a function that returns a worker's shard of a unit, and may modify the unit."""
 
 _ELEMENTWISE = (
     *(nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.Softsign),
@@ -32,11 +32,11 @@ _ELEMENTWISE = (
 
 
 class Segment(NamedTuple):
-    """Consecutive units of a part of the model.
+    """Consecutive units (layers) in one part of the model, which are either all sharded or all replicated.
 
     Args:
-        part: its number.
-        is_divided: each worker computes a summand of the output; otherwise, all compute the same.
+        part: index of the pipeline part.
+        is_divided: whether each worker computes a partial sum of the output; otherwise, all compute the same.
     """
 
     part: int
@@ -45,11 +45,11 @@ class Segment(NamedTuple):
 
 
 class DividedLayers:
-    """How several workers divide the layers of a model.
+    """The tensor-parallel plan: how the layers of a model are sharded among several workers.
 
     Args:
-        parts: names of units, by the part of the pipeline that has them.
-        weights: of the workers' shares.
+        parts: the unit names of each pipeline part.
+        weights: the relative size of each worker's shard.
     """
 
     def __init__(self, training: DividedTraining, parts: Sequence[Sequence[str]], weights: Sequence[float]) -> None:
@@ -64,10 +64,10 @@ class DividedLayers:
             self._divide(whole)
 
     def _divide(self, whole: set[str]) -> None:
-        """Find the segments.
+        """Choose the sharding rule of each unit, and group the units into sharded and replicated segments.
 
         Args:
-            whole: units that are not to be divided.
+            whole: names of the units that must not be sharded.
         """
         self.rules, self.segments, self._pieces = {}, [], {}
         for part, names in enumerate(self.parts):
@@ -87,7 +87,7 @@ class DividedLayers:
             self.segments.append(Segment(len(self.parts) - 1, (), False))
 
     def _rules_from(self, names: Sequence[str], whole: set[str]) -> dict[str, Rule]:
-        """Return the rules of the next units that are divided together; none if the first one is not divided."""
+        """Return the sharding rules of the leading units that are sharded together; {} if the first is not sharded."""
         units, end = self.training.units, 1
         first = units[names[0]]
         if type(first) is nn.Linear:
@@ -103,7 +103,7 @@ class DividedLayers:
         return alone if alone and self._fit(alone) else {}
 
     def _fit(self, rules: Mapping[str, Rule]) -> bool:
-        """Return whether some parameters are divided, so that each worker has entries of them."""
+        """Apply sharding rules to copies of units; keep the shards and return True if they split and none is empty."""
         pieces = {
             name: [rule(copy.deepcopy(self.training.units[name]), share) for share in self.shares]
             for name, rule in rules.items()
@@ -115,7 +115,7 @@ class DividedLayers:
         return True
 
     def _tied_differently(self) -> set[str]:
-        """Return the units with a shared parameter of which they need different entries."""
+        """Return the units that share a tied parameter but would shard it differently."""
         found, owner = set[str](), self.training.unit_of
         for alias, original in self.training.tied.items():
             pair = {owner[alias], owner[original]}
@@ -125,23 +125,23 @@ class DividedLayers:
         return found
 
     def _held(self, unit: str, share: Share) -> dict[str, Tensor]:
-        """Return the parameters, without memory, that a worker has of a divided unit, by their names."""
+        """Return a worker's parameters of a sharded unit by name, as meta tensors."""
         named = self._pieces[unit][share.rank].named_parameters(remove_duplicate=False)
         return {f"{unit}.{name}": each for name, each in named}
 
     def holds(self, parameter: str, share: Share) -> bool:
-        """Return whether a worker has a parameter, or entries of it."""
+        """Return whether a worker holds a parameter, in whole or in part."""
         unit = self.training.unit_of[parameter]
         return unit not in self.rules or parameter in self._held(unit, share)
 
     def entries(self, parameter: str, share: Share) -> Entries | None:
-        """Return which entries of a parameter a worker has; None if all, or if it is another worker's."""
+        """Return the slice of a parameter that a worker holds; None if it holds all of it or nothing."""
         unit = self.training.unit_of[parameter]
         held = self._held(unit, share) if unit in self.rules else {}
         return entries_of(held[parameter]) if parameter in held else None
 
     def work(self, segment: Segment, share: Share) -> float:
-        """Return how many of a segment's multiplications a worker computes for a sample."""
+        """Return the number of multiplications per sample that a worker computes in a segment."""
         found = 0.0
         for unit in segment.units:
             of_whole = self.numel(unit)
@@ -149,7 +149,7 @@ class DividedLayers:
         return found
 
     def numel(self, unit: str, share: Share | None = None) -> int:
-        """Return the number of parameters of a unit, or of a worker's share of it."""
+        """Return the number of parameter elements in a unit, or in a worker's shard of it."""
         module = self.training.units[unit]
         if share is not None and unit in self.rules:
             module = self._pieces[unit][share.rank]
@@ -157,7 +157,7 @@ class DividedLayers:
 
 
 class ShareOfModel:
-    """The layers of a model as one worker has them; used like a `DividedTraining` by `ModelStage`."""
+    """One worker's tensor-parallel shard of a model; `ModelStage` uses it like a `DividedTraining`."""
 
     def __init__(self, layers: DividedLayers, share: Share) -> None:
         self._layers, self._share, self._whole = layers, share, layers.training
@@ -173,15 +173,16 @@ class ShareOfModel:
 
     @property
     def tied(self) -> Mapping[str, str]:
-        """Parameters that are those of an earlier part of the model."""
+        """Parameters that are tied to one in an earlier pipeline part, as alias name -> original name."""
         return {alias: name for alias, name in self._whole.tied.items() if not self._is_in_one_part(alias, name)}
 
     def _is_in_one_part(self, alias: str, original: str) -> bool:
+        """Return whether two tied parameters belong to the same pipeline part."""
         owner = self._whole.unit_of
         return self._part[owner[alias]] == self._part[owner[original]]
 
     def build(self, names: Collection[str]) -> Chain:
-        """Build this worker's share of some units; only one whole unit at a time is in memory, if they are `Units`."""
+        """Build this worker's shards of the named units; with `Units`, only one full unit is in memory at a time."""
         if not self._layers.rules.keys() & set(names):
             return self._tied_within(self._whole.build(names))
         task, held = self._whole.task, dict[str, nn.Module]()
@@ -194,7 +195,7 @@ class ShareOfModel:
         return self._tied_within(named(held)).to(self._whole.device)
 
     def unit(self, part: Chain, name: str) -> nn.Module:
-        """Return a unit of those that `build` has returned."""
+        """Return the named unit from a chain that `build` has returned."""
         return self._whole.unit(part, name)
 
     @property
@@ -203,7 +204,7 @@ class ShareOfModel:
         return self._whole.unit_of
 
     def _tied_within(self, units: Chain) -> Chain:
-        """Tie parameters of one part of the model; `ModelStage` knows its segments only."""
+        """Tie the shared parameters within each pipeline part, since `ModelStage` only knows its segments."""
         held = dict(units.named_parameters(remove_duplicate=False))
         for alias, original in self._whole.tied.items():
             if alias in held and original in held and self._is_in_one_part(alias, original):
@@ -211,7 +212,7 @@ class ShareOfModel:
         return units
 
     def layout_of(self, names: Collection[str]) -> Layout:
-        """Return the places of this worker's parameters of some units in a flat tensor of their own."""
+        """Return the flat layout of this worker's parameters of the named units."""
         whole, places, offset, buffers = self._whole.layout_of(names), list[tuple[str, torch.Size, int]](), 0, 0
         layers, share = self._layers, self._share
         for name, shape, start in whole.places:
@@ -229,27 +230,30 @@ class ShareOfModel:
 
 
 def _rules_of_pair(names: Sequence[str], hidden: int) -> dict[str, Rule]:
-    """Return the rules of two linear layers with elementwise functions between, divided by the hidden units."""
+    """Return the rules that shard two linear layers, and the elementwise ones between, along the hidden dimension."""
     found = dict[str, Rule](dict.fromkeys(names, partial(_elementwise, hidden)))
     return found | {names[0]: _first_of_pair, names[-1]: partial(_last_of_pair, hidden)}
 
 
 def _first_of_pair(layer: nn.Linear, share: Share) -> nn.Module:
+    """Keep only a worker's output features of the first linear layer of a pair."""
     keep_outputs(layer, share.of(layer.out_features))
     return layer
 
 
 def _last_of_pair(hidden: int, layer: nn.Linear, share: Share) -> nn.Module:
+    """Keep only a worker's input features of the second linear layer of a pair."""
     keep_inputs(layer, share, share.of(hidden))
     return layer
 
 
 def _elementwise(hidden: int, unit: nn.Module, share: Share) -> nn.Module:
+    """Adapt a dropout layer to a worker's slice of the hidden features; return other layers unchanged."""
     return DropoutOfShare(unit, hidden, share.of(hidden)) if isinstance(unit, nn.Dropout) else unit
 
 
 def _rule_of(unit: nn.Module) -> Rule | None:
-    """Return the rule of a unit that is divided alone; None if there is none."""
+    """Return the rule for sharding a unit on its own; None if it can't be sharded."""
     if isinstance(unit, Divisible):
         return _own_rule
     if type(unit) is nn.Linear:
@@ -259,6 +263,7 @@ def _rule_of(unit: nn.Module) -> Rule | None:
 
 
 def _own_rule(unit: Any, share: Share) -> nn.Module:
+    """Shard a unit by calling its own `keep_share` method."""
     try:
         unit.keep_share(share)
     except QuorateError:

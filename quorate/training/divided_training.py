@@ -38,14 +38,14 @@ _ANY_OUTPUT = 0.37  # a logit, a probability, and unlike any target
 
 
 class DividedTraining(Training):
-    """The data of a task, and the units of its model; see `Training` for the arguments."""
+    """A `Training` for a model that is split among workers by units (layers); see `Training` for the arguments."""
 
     has_common_batches = False
 
     ranks_overlap: ClassVar[bool] = True
     measured_jointly: ClassVar[bool] = True  # no worker has the whole model
     pretrained_units: FoundUnits | None = None
-    """The units of a pretrained language model, which it finds itself while it has its weights."""
+    """The units of a pretrained language model, which the model identifies itself while its weights are loaded."""
 
     def _model(self, device: torch.device | str) -> nn.Module:
         _require_divisible(self)
@@ -59,7 +59,7 @@ class DividedTraining(Training):
         return _without_memory(model)
 
     def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
-        """Build all further parts of the model on a device; the whole model has no memory that could move."""
+        """Set the device on which model parts are built from now on; the whole model stays on the "meta" device."""
         self._use_device(torch.device(device))
         self.gradient.data = self.train
 
@@ -96,16 +96,16 @@ class DividedTraining(Training):
         return self.gradient.objective.model
 
     def _example(self, samples: int) -> Any:
-        """Return the shapes of the inputs for so many samples."""
+        """Return example inputs for the given number of samples, as meta tensors."""
         indices = torch.arange(samples) % max(1, len(self.train))
         return to_device(self.train.take(indices, self.rand, ("trial",))[0], META)
 
     @cached_property
     def units(self) -> Mapping[str, nn.Module]:
-        """The units of the whole model in their order, without memory.
+        """The units of the whole model in order, by name, on the "meta" device.
 
         Raises:
-            RecipeError: if the model can't be cut.
+            RecipeError: if the model can't be split into units.
         """
         if isinstance(self._whole, Chain):
             return {name: self._whole.get_submodule(name) for name in self._whole.order}
@@ -115,7 +115,7 @@ class DividedTraining(Training):
 
     @cached_property
     def _graph(self) -> FoundUnits | None:
-        """The units of a model that is no sequence of layers."""
+        """The units found in a model that is not a plain sequence of layers; None for a sequential model."""
         if isinstance(self._whole, Chain | nn.Sequential):
             return None
         if self.pretrained_units is not None:
@@ -127,7 +127,7 @@ class DividedTraining(Training):
         )
 
     def unit(self, part: Chain, name: str) -> nn.Module:
-        """Return a unit of a part of the model that `build` has returned."""
+        """Return the named unit from a model part that `build` has returned."""
         return part.get_submodule(name) if self._graph is None else self._graph.unit(part, name)
 
     @cached_property
@@ -138,7 +138,7 @@ class DividedTraining(Training):
 
     @cached_property
     def tied(self) -> Mapping[str, str]:
-        """Parameters that are those of an earlier unit, as names in the state dict."""
+        """Parameters that are tied to one in an earlier unit, as alias -> original name in the state dict."""
         first, found, owner = dict[int, str](), dict[str, str](), self.unit_of
         for name, parameter in self._whole.named_parameters(remove_duplicate=False):
             original = first.setdefault(id(parameter), name)
@@ -149,7 +149,7 @@ class DividedTraining(Training):
 
     @cached_property
     def costs(self) -> Mapping[str, float]:
-        """Multiplications by parameters that each unit takes for a sample, in a forward pass."""
+        """The number of multiplications by parameters in each unit's forward pass, per sample."""
         x, found = self._example(1), dict[str, float]()
         self._whole.eval()
         for name, unit in self.units.items():
@@ -158,7 +158,7 @@ class DividedTraining(Training):
 
     @cached_property
     def saved_bytes(self) -> Mapping[str, float]:
-        """Bytes for a sample that each unit keeps from its forward pass for its backward pass."""
+        """The bytes of activations that each unit saves for its backward pass, per sample."""
         x, found = self._example(2), dict[str, float]()  # batch normalisation needs two samples
         self.gradient.objective.resume_training()
         for name, unit in self.units.items():
@@ -169,7 +169,7 @@ class DividedTraining(Training):
         return found
 
     def outputs_like(self, samples: int) -> Sequence[Activations]:
-        """Return tensors like the output of each unit for so many samples, without memory."""
+        """Return each unit's output for a batch of the given size, as meta tensors."""
         if samples not in self._outputs:
             x, found = self._example(samples), list[Activations]()
             self._whole.eval()
@@ -193,7 +193,7 @@ class DividedTraining(Training):
         return {}
 
     def build(self, names: Collection[str]) -> Chain:
-        """Build some units, with their initial parameters, which don't depend on what else is built."""
+        """Build the named units with their initial parameters, which don't depend on which other units are built."""
         with seeded(self.rand.fold("model").seed, self.device):
             if isinstance(self.task.model, Units):
                 chain = named(self.task.model.build(names))
@@ -210,7 +210,8 @@ class DividedTraining(Training):
     def build_each(self, parts: Iterable[Collection[str]]) -> Iterator[Chain]:
         """Build parts of the model one after the other; see `build`.
 
-        The memory of `quorate.tasks.units.Units` is that of one part, if the parameters of those before are released.
+        With `quorate.tasks.units.Units`, only one part is in memory, provided that the caller releases the earlier
+        parts' parameters.
         """
         parts = [list(part) for part in parts]
         if isinstance(self.task.model, Units):
@@ -224,7 +225,7 @@ class DividedTraining(Training):
                 yield self._graph.part(whole, part)
 
     def layout_of(self, names: Collection[str]) -> Layout:
-        """Return the places of some units' parameters in a flat tensor of their own."""
+        """Return the flat layout of the parameters of the named units."""
         places, offset, buffers = [], 0, 0
         for name, shape, start in self.layout.places:
             if self.unit_of[name.removeprefix("model.")] in names:
@@ -235,7 +236,7 @@ class DividedTraining(Training):
 
     @cached_property
     def loss_weights(self) -> LossWeights:
-        """The terms of the loss that need weights; they are counted on a constant in place of the model's output.
+        """The loss terms that need reweighting, found by running the loss on a constant instead of the model's output.
 
         Raises:
             RecipeError: if a normaliser depends on the output.
@@ -245,11 +246,12 @@ class DividedTraining(Training):
             raise RecipeError(
                 "the loss is divided by a number that depends on the model's outputs, which is not possible if the"
                 " model is divided among workers",
-                'divide by a number that follows from the targets; or name = "synchronous_sgd" in [program]',
+                'divide by a number that depends only on the targets; or name = "synchronous_sgd" in [program]',
             )
         return weights
 
     def _observe_loss(self, x: Any, y: Any, observer: Observer | None) -> None:
+        """Run the loss on a constant stand-in for the model's output, under an observer that counts its terms."""
         inputs = next(find_tensors(x))
         like = self.outputs_like(len(inputs))[-1]
         with seeded(0, self.device), observer or nullcontext():
@@ -269,23 +271,23 @@ class DividedTraining(Training):
         return [sum(each) for each in zip(*counts, strict=True)]
 
     def with_normalizers(self, batch: Batch) -> Batch:
-        """Return a batch with normalisers, if the loss needs any: its own, unless it has those of a larger one."""
+        """Return the batch with its loss normalisers filled in, unless it has some already or the loss needs none."""
         if batch.normalizers is not None or not self.loss_weights.terms:
             return batch
         whole = self.loss_weights.assumed or combine_counts([self.count(self._initial, batch)], [batch.size])
         return batch._replace(normalizers=whole)
 
     def buffer_factor(self, batch: Batch) -> float:
-        """Return the factor of the changes of buffers that a batch causes, which follows from the task's rule."""
+        """Return the factor by which a batch's buffer changes are scaled, according to the task's [buffers] setting."""
         return self._buffer_factor(batch)
 
     def initial(self) -> NoReturn:
-        """Refuse the parameters of the whole model, which no worker has."""
+        """Always raise `RecipeError`, since no worker holds the initial parameters of the whole model."""
         raise RecipeError("the model is divided among workers, and none has all parameters")
 
 
 def _without_memory(model: nn.Module) -> nn.Module:
-    """Return a model on the device "meta", whose layers share the same parameters as before."""
+    """Move a model to the "meta" device, keeping tied parameters tied."""
     first = dict[int, str]()
     named = list(model.named_parameters(remove_duplicate=False))
     shared = {name: found for name, each in named if (found := first.setdefault(id(each), name)) != name}
@@ -297,7 +299,7 @@ def _without_memory(model: nn.Module) -> nn.Module:
 
 
 def _require_divisible(training: Training) -> None:
-    """Refuse settings for gradients of whole models."""
+    """Reject task settings that need the whole model on one worker."""
     task = training.task
     refused = (
         (task.l2, "the task's `l2`", "weight_decay = 0.001 in [optimizer]"),
@@ -314,7 +316,7 @@ def _require_divisible(training: Training) -> None:
 
 
 def _flattened(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:
-    """Return the modules of nested `nn.Sequential`s, by their names in the outermost."""
+    """Return (dotted name, module) for the layers of nested `nn.Sequential`s, in order."""
     found = list[tuple[str, nn.Module]]()
     for name, child in module.named_children():
         nested = isinstance(child, nn.Sequential) and len(child) > 0
@@ -323,5 +325,6 @@ def _flattened(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module
 
 
 def _names(module: nn.Module) -> list[str]:
+    """Return the names of a module's parameters and buffers, including tied duplicates."""
     named = [*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)]
     return [name for name, _ in named]

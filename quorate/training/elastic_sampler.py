@@ -29,7 +29,7 @@ class ElasticSampler:
     Args:
         samples: n, the number of training samples.
         rand: the random stream of the epochs' orders.
-        weights: (n,), in proportion to which samples are drawn; None: each is drawn once in an epoch.
+        weights: sampling weights (n,); None: each sample is drawn once per epoch.
     """
 
     def __init__(self, samples: int, rand: Rand, weights: Tensor | None = None) -> None:
@@ -39,18 +39,18 @@ class ElasticSampler:
         self._sizes: tuple[int, ...] = (1,)
 
     def divide(self, step: int, position: int, sizes: Sequence[int]) -> None:
-        """Continue with a new membership.
+        """Reassign the samples after a change of membership, continuing from the given step and position.
 
         Args:
-            step: steps done.
-            position: samples used in them.
+            step: number of completed steps.
+            position: number of samples used in those steps.
             sizes: the batch size of each rank.
         """
         self._step, self._position, self._sizes = step, position, tuple(sizes)
 
     @property
     def weights(self) -> tuple[float, ...] | None:
-        """Each rank's share of a step's samples; they sum to 1. None if all are equal."""
+        """Each rank's fraction of a step's samples; they sum to 1. None if all are equal."""
         total = sum(self._sizes)
         return None if len(set(self._sizes)) == 1 else tuple(size / total for size in self._sizes)
 
@@ -97,7 +97,7 @@ class ElasticTraining(Training):
         self.cursor = ElasticSampler(len(task.train), rand.fold("cursor"), task.train.sampling_weights)
 
     def __copy__(self) -> ElasticTraining:
-        """Return a copy whose samples are divided by itself."""
+        """Return a shallow copy with its own sampler."""
         copied = object.__new__(type(self))
         copied.__dict__ |= self.__dict__ | {"cursor": deepcopy(self.cursor)}
         return copied
@@ -107,7 +107,7 @@ class ElasticTraining(Training):
         return self.cursor.position(step)
 
     def divide(self, step: int, position: int, own: Sequence[int]) -> None:
-        """Continue with a new membership; see `ElasticSampler.divide`.
+        """Reassign the samples after a change of membership; see `ElasticSampler.divide`.
 
         Args:
             own: the batch size of each rank that trains; 0 for the recipe's.
@@ -150,12 +150,12 @@ class ElasticTraining(Training):
         return self._sizes[rank]
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
-        """Refuse a program that divides samples itself.
+        """Always raise, since in an elastic run the engine assigns the samples, not the program.
 
         Raises:
             RecipeError: with what to write instead.
         """
         raise RecipeError(
-            "this program divides the samples by itself, but where workers come and go, the run has to do it",
+            "this program divides the samples by itself, but in an elastic run, the engine has to assign them",
             'name = "synchronous_sgd" in [program], without `load_balancing`; workers that join may have `--batch`',
         )

@@ -25,10 +25,10 @@ _EVALUATION_BATCH = 2_000  # samples
 
 @dataclass(frozen=True, eq=False)
 class SparseBatch:
-    """A batch, and the rows that it touches, by server.
+    """A batch, and the ids of the embedding rows that it uses, grouped by server.
 
     Args:
-        ids: per server (u_s,), int64, ascending.
+        ids: the row ids (u_s,) for each server, int64, ascending.
         x: (b, fields), positions in the concatenated `ids`.
         y: (b, ...), the targets.
         size: b, the number of samples.
@@ -61,14 +61,14 @@ class SparseTraining:
     """The data and model of a sparse task, as programs use them; see `quorate.training.training.Training`.
 
     Raises:
-        RecipeError: if the partition does not support so many workers.
+        RecipeError: if the partition does not support this number of workers.
     """
 
     trains: ClassVar[str] = "table"
-    """The `workload` of its tasks."""
+    """The `workload` of the tasks that this class trains."""
     called: ClassVar[str] = "embedding tables"
     task_name: ClassVar[str] = "sparse_clicks"
-    """An example of its tasks."""
+    """The name of an example task of this workload."""
     measured_jointly: ClassVar[bool] = False
     ranks_overlap: ClassVar[bool] = False
     device = torch.device("cpu")
@@ -92,7 +92,7 @@ class SparseTraining:
         self.device = torch.device(device)
 
     def untrained(self, parameters: Rows) -> dict[str, Tensor]:
-        """Return {}: a table holds nothing else; see `Training.untrained`."""
+        """Return {}, since an embedding table has no state besides its trained rows."""
         return {}
 
     def initial(self, ids: Tensor) -> Tensor:
@@ -105,7 +105,7 @@ class SparseTraining:
         """Return a worker's batch of a step, counted from 0: that of `Training.batch`, or the next streamed rows.
 
         Args:
-            by_remainder: how rows are assigned to servers; see `split_by_server`.
+            by_remainder: whether rows are assigned to servers by their id's remainder; see `split_by_server`.
         """
         if isinstance(self._shares, StreamShards):
             x, y = self._shares.take(rank, step, size)
@@ -163,7 +163,7 @@ class SparseTraining:
             raise TaskError(f"the evaluation on the test data failed: {describe_exception(error)}") from error
 
     def measure(self, parameters: Rows | Tensor) -> tuple[dict[str, float], dict[str, str]]:
-        """Return `evaluate`, and no failures: one ends the run."""
+        """Return the metrics of `evaluate` and an empty dict of failures, since a failing metric ends the run."""
         return self.evaluate(parameters), {}
 
 

@@ -24,11 +24,11 @@ class Sgd:
 
     Args:
         lr: learning rate.
-        batch: samples of a step; None: all of the model.
+        batch: samples per step; None: all of a model's samples.
         epochs: passes over the model's samples, each in a new random order.
 
     Raises:
-        RecipeError: if one of them is out of range.
+        RecipeError: if a setting is out of range.
     """
 
     lr: float
@@ -37,7 +37,7 @@ class Sgd:
 
     def __post_init__(self) -> None:
         if not 0 < self.lr < float("inf"):
-            raise RecipeError(f"`lr` is a positive number; got {self.lr}", "lr = 0.1")
+            raise RecipeError(f"`lr` must be a positive number; got {self.lr}", "lr = 0.1")
         if self.batch is not None and self.batch < 1:
             raise RecipeError(f"`batch` is the number of samples of a step, at least 1; got {self.batch}", "batch = 32")
         if self.epochs < 1:
@@ -48,7 +48,7 @@ def train_ensemble(gradient: Gradient, starts: Tensor, samples: Tensor, sgd: Sgd
     """Train n models, each on samples of its own.
 
     Args:
-        gradient: of the task, with the data of all models.
+        gradient: the task's gradient function, which holds the data of all models.
         starts: (n, d), initial parameters.
         samples: (n, m), positions of each model's samples in the data.
 
@@ -87,7 +87,7 @@ def train_one_by_one(gradient: Gradient, starts: Tensor, samples: Tensor, sgd: S
 
 
 def _batches(samples: Tensor, sgd: Sgd, rand: Rand) -> Iterator[Tensor]:
-    """Yield the batches (n, b) of all steps; the last of an epoch may be smaller."""
+    """Yield the sample indices (n, b) of each step for all n models; an epoch's last batch may be smaller."""
     n, m = samples.shape
     for epoch in range(sgd.epochs):
         order = torch.rand(n, m, generator=rand.fold("order", epoch).generator()).argsort(1).to(samples.device)

@@ -1,4 +1,4 @@
-"""What a model returns for the test data, in batches that fit into memory."""
+"""Compute a model's outputs on the test data, in batches that fit into memory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.training.joined_outputs import bytes_of, joined, on_cpu, shapes_of
 from quorate.training.loss_calls import LossCalls
 
 MOST_SAMPLES = 2_000
-"""Samples at once."""
+"""The maximum number of samples in an evaluation batch."""
 _OF_BATCH, _OF_ALL = 1 << 28, 1 << 30  # bytes that the model returns
 
 
@@ -27,16 +27,16 @@ class Piece(tuple[Any, Tensor]):
     """A model's output for some samples, and their targets."""
 
     normalizer: float | None = None
-    """Of the loss that the model has computed itself; None: it is not known."""
+    """The denominator of the loss that the model has computed itself; None if it is unknown."""
 
 
 @torch.no_grad()
 def output_of(objective: Objective, x: Any, y: Any = None, device: torch.device | str = "cpu") -> Any:
-    """Return what a model returns in evaluation mode for a batch, with the tensors on the CPU.
+    """Run a model in evaluation mode on a batch, and return its output with the tensors on the CPU.
 
     Args:
-        y: the targets, for a model that computes its loss itself; None: it gets none.
-        device: of the model.
+        y: the targets, for a model that computes its own loss; None to pass no targets.
+        device: the model's device.
 
     Raises:
         TaskError: if the model raises an exception.
@@ -52,7 +52,7 @@ def output_of(objective: Objective, x: Any, y: Any = None, device: torch.device 
 
 
 def samples_at_once(objective: Objective, test: Data, device: torch.device | str = "cpu") -> int:
-    """Return how many samples a batch may have; few if a language model returns much for each."""
+    """Choose the evaluation batch size from the size of the model's output for one sample."""
     try:
         with preserved(device):
             x, y = test.take(torch.arange(1), Rand(0), ("trial",))
@@ -63,24 +63,24 @@ def samples_at_once(objective: Objective, test: Data, device: torch.device | str
 
 
 def count_samples_at_once(size: float) -> int:
-    """Return how many samples a batch may have, if the model returns so many bytes for each."""
+    """Return the evaluation batch size for a model whose output takes `size` bytes per sample."""
     return max(1, min(MOST_SAMPLES, int(_OF_BATCH // max(1, size))))
 
 
 def count_held_outputs(size: float) -> float:
-    """Return the memory that `outputs_on` takes for outputs of so many bytes: joining them makes a copy."""
+    """Return the peak memory of `outputs_on` for `size` bytes of outputs, including the copy from concatenation."""
     return 2 * size if fits_in_memory(size) else _OF_ALL
 
 
 def outputs_on(
     objective: Objective, batches: Iterable[tuple[Any, Any]], device: torch.device | str = "cpu"
 ) -> Iterator[tuple[Any, Tensor]]:
-    """Yield a model's outputs for all batches, with the targets.
+    """Yield a model's outputs and the targets for all batches.
 
-    They are joined, unless sequences are longer in some batches than in others, or all take over 1 GiB.
+    They are concatenated into one pair, unless sequence lengths differ between batches, or the outputs exceed 1 GiB.
 
     Args:
-        batches: inputs and targets; `samples_at_once` returns how many a batch may have.
+        batches: pairs of inputs and targets, each with at most `samples_at_once` samples.
     """
     held, shapes, total = list[Piece](), set[Any](), 0
     for x, y in batches:
@@ -100,11 +100,12 @@ def outputs_on(
 
 
 def fits_in_memory(size: float) -> bool:
-    """Return whether so many bytes of outputs are held at once."""
+    """Return whether outputs of `size` bytes are small enough (at most 1 GiB) to be held at once."""
     return size <= _OF_ALL
 
 
 def _compute_piece(objective: Objective, x: Any, y: Tensor, device: torch.device | str) -> Piece:
+    """Compute a batch's output and targets, plus the loss's denominator if the model computes its own loss."""
     if objective.loss is not own_loss:
         return Piece((output_of(objective, x, y, device), y))
     with LossCalls() as recorded:

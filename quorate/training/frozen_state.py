@@ -1,7 +1,7 @@
-"""Frozen parameters that a forward pass changes, as the teacher of BYOL or MoCo: they are treated as buffers.
+"""Detect frozen parameters that a forward pass changes, like the teacher of BYOL or MoCo; they count as buffers.
 
-A frozen model may be large, so that it is never copied to find them. A trial observes which tensors are written to, and
-each step compares a few entries of the others.
+A frozen model may be large, so it is never copied to find them. A trial pass observes which tensors are written to, and
+each step compares a few entries of the remaining tensors.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ def frozen_parameters(module: nn.Module, without: Collection[str] = ()) -> dict[
 
 
 def _is_plain(tensor: Tensor) -> bool:
+    """Return whether a tensor is an ordinary dense tensor or parameter: not a subclass, sparse or nested."""
     return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not tensor.is_nested
 
 
 class UndoneWrites(CallMode):
-    """A context that finds out which of some tensors are written to, also through `.data`, and restores them.
+    """A context that detects in-place writes to the given tensors, also through `.data`, and undoes them on exit.
 
     Args:
         tensors: The tensors, by name.
@@ -44,10 +45,10 @@ class UndoneWrites(CallMode):
             self._by_storage.setdefault(data.untyped_storage()._cdata, []).append(name)
         self._before = dict[str, Tensor]()
         self.written = set[str]()
-        """The names of those that were written to; complete after the context."""
+        """The names of the tensors that were written to; complete after the context exits."""
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
-        """Copy a tensor before the first write to it."""
+        """Run a torch function, first saving a copy of any watched tensor that it is about to modify."""
         name = getattr(function, "__name__", "")
         writes = name in _WRITING or (name.endswith("_") and not name.endswith("__") and name not in _NOT_WRITING)
         target = (args[0] if args else named.get("tensor")) if writes else named.get("out")
@@ -58,7 +59,7 @@ class UndoneWrites(CallMode):
         return function(*args, **named)
 
     def _overlapping(self, tensor: Tensor) -> list[str]:
-        """Return the names of the tensors in which a view begins: several may share one storage."""
+        """Return the names of the watched tensors within which a view starts; several may share one storage."""
         try:
             names = self._by_storage.get(tensor.untyped_storage()._cdata, [])
         except (NotImplementedError, RuntimeError):  # it has no storage, as within `torch.vmap`
@@ -81,7 +82,7 @@ class UndoneWrites(CallMode):
 
 
 class FrozenSamples:
-    """A few entries of each of some tensors, by which a change is noticed.
+    """Detects changes of frozen tensors cheaply, by comparing a few sampled entries of each.
 
     Args:
         tensors: The tensors, by name.
@@ -91,12 +92,12 @@ class FrozenSamples:
         self._tensors = {name: each for name, each in tensors.items() if _is_plain(each) and each.is_contiguous()}
 
     def read(self) -> list[Tensor]:
-        """Return a copy of the entries' bytes."""
+        """Return a copy of the sampled entries of each tensor, as bytes."""
         spread = (each.data.reshape(-1)[:: each.numel() // _COMPARED | 1] for each in self._tensors.values())
         return [each.clone(memory_format=torch.contiguous_format).view(torch.uint8) for each in spread]
 
     def find_changed(self, before: Sequence[Tensor]) -> str | None:
-        """Return the name of a tensor whose entries differ from those that were read; None if there is none."""
+        """Return the name of a tensor whose sampled entries have changed since `read`; None if there is none."""
         after = self.read()
         if len({each.device for each in after}) == 1 and torch.equal(torch.cat(list(before)), torch.cat(after)):
             return None  # one comparison, for which a GPU is waited for once

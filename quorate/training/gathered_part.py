@@ -1,8 +1,8 @@
 """A part of a model whose parameters are in memory only while it computes.
 
-Between its forward and its backward pass, a part keeps its activations, but no parameters: autograd's references to
-them are replaced by their places, and resolved in the parameters that the backward pass gets. So nothing is computed
-twice.
+Between its forward and backward pass, a part keeps its activations but no parameters. Autograd's saved references to
+parameters are replaced by their positions, and resolved in the parameters that the backward pass receives. So nothing
+is recomputed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from quorate.training.model_stage import ForwardPass, GradientSum, ModelStage
 
 
 class _Place(NamedTuple):
-    """A saved tensor that is a view of parameters.
+    """The position of a saved tensor that is a view of parameters, stored instead of the tensor.
 
     Args:
-        source: of the parameters in `GatheredPart._present`.
-        offset: from the start of the source.
+        source: the key of the parameter tensor in `GatheredPart._present`.
+        offset: the view's offset in elements from the start of the source.
     """
 
     source: str
@@ -37,11 +37,11 @@ class _Place(NamedTuple):
 
 
 class GatheredPart:
-    """A part of a task's model: consecutive units.
+    """Consecutive units of a model, whose parameters are passed in for each pass and released afterwards.
 
     Args:
-        number: of the part.
-        last: the number of the model's last part, which also computes the loss.
+        number: the index of this part.
+        last: the index of the model's last part, which also computes the loss.
         module: the units, with their initial parameters.
     """
 
@@ -50,11 +50,11 @@ class GatheredPart:
         self._stage = ModelStage(training, {number: names}, last, module)
         self.layout = self._stage.layout
         self.tied = self._stage.aliases
-        """Parameters that are those of an earlier part, with their names there."""
+        """Parameters that are tied to one in an earlier part, with their names there."""
         self._present = dict[str, Tensor]()
 
     def take_initial(self) -> Tensor:
-        """Return the initial parameters (k,), and keep none."""
+        """Return the part's initial flat parameters (k,), and release them from the module."""
         initial = self._stage.initial()
         self._stage.release()
         for alias in self.tied:
@@ -62,12 +62,12 @@ class GatheredPart:
         return initial
 
     def forward(self, parameters: Tensor, tied: Mapping[str, Tensor], x: Any, y: Any, batch: Batch) -> ForwardPass:
-        """Apply the part to a batch.
+        """Run the part's forward pass on a batch.
 
         Args:
-            parameters: (k,).
+            parameters: the part's flat parameters, of shape (k,).
             tied: the parameters of earlier parts that this one uses, by their names here.
-            x: the output of the part before, or the inputs of the samples.
+            x: the output of the previous part, or the batch's inputs.
             y: the targets, for the last part.
         """
         self._stage.adopt(parameters)
@@ -83,10 +83,11 @@ class GatheredPart:
         of_later: Mapping[str, Tensor],
         batch: Batch,
     ) -> tuple[Activations | None, Tensor, dict[str, Tensor]]:
-        """Return the derivative by the input, the gradient (k,), and the gradients of tied parameters by name.
+        """Run the backward pass; return the input's gradient, the flat gradient (k,), and the tied parameters'
+        gradients.
 
         Args:
-            derivative: of the loss by the output; None for the last part.
+            derivative: the gradient of the loss with respect to the part's output; None for the last part.
             of_later: gradients of this part's parameters from later parts that use them, by name.
         """
         self._stage.attach(parameters)
@@ -101,18 +102,18 @@ class GatheredPart:
             return by_input, total.flat, {alias: self._stage.taken(alias) for alias in self.tied}
 
     def outputs(self, parameters: Tensor, tied: Mapping[str, Tensor], x: Any) -> Activations:
-        """Apply the part for an evaluation."""
+        """Run the part's forward pass for an evaluation, and return its output."""
         self._stage.adopt(parameters)
         with self._attached(parameters, tied):
             return self._stage.outputs(self._number, parameters, x)
 
     def untrained(self) -> dict[str, Tensor]:
-        """Return what the state dict of these units holds besides trained parameters, by name."""
+        """Return the state dict entries of these units that are not trained parameters, by name."""
         return self._stage.untrained()
 
     @contextmanager
     def _attached(self, parameters: Tensor, tied: Mapping[str, Tensor]) -> Iterator[None]:
-        """Let the module use tied parameters, too, and release all afterwards."""
+        """Attach the tied parameters to the module within the context, and release all parameters on exit."""
         self._present = {"": parameters, **tied}
         for alias, each in tied.items():
             self._stage.parameter(alias).data = each
@@ -125,6 +126,7 @@ class GatheredPart:
                 self._stage.parameter(alias).data = parameters.new_empty(0)
 
     def _pack(self, tensor: Tensor) -> Tensor | _Place:
+        """Autograd pack hook: save a view of parameters as its position, and any other tensor as it is."""
         for name, source in self._present.items():
             if source.numel() and tensor.untyped_storage().data_ptr() == source.untyped_storage().data_ptr():
                 offset = tensor.storage_offset() - source.storage_offset()
@@ -132,6 +134,7 @@ class GatheredPart:
         return tensor
 
     def _unpack(self, saved: Tensor | _Place) -> Tensor:
+        """Autograd unpack hook: rebuild a saved view from the currently attached parameters."""
         if isinstance(saved, Tensor):
             return saved
         source = self._present[saved.source]

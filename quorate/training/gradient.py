@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _TRIAL = 32  # samples of the pass that finds changing buffers
 _PASSING = (__file__, call_mode.__file__, frozen_state.__file__, reductions.__file__, contextlib.__file__)
-"""Files through which exceptions of the user's code pass."""
+"""Quorate's files that are skipped when locating the source line of an exception in user code."""
 _KEPT = 1 << 28  # bytes of samples that are kept between counting them and computing their gradient
 
 
@@ -50,15 +50,16 @@ class TaskError(QuorateError):
 
 
 class Batch(NamedTuple):
-    """The samples of a gradient.
+    """The samples from which one gradient is computed.
 
     Args:
-        indices: (b,), positions in the training data.
+        indices: positions (b,) in the training data.
         size: b, the number of samples.
-        stream: names of the random stream, below `rand`, for the module's own randomness.
+        stream: the names that derive, from `rand`, the random stream for the module's own randomness, such as dropout.
         rand: the run's random stream.
-        parts: number of equal parts whose gradients are added up one after another, to save memory.
-        normalizers: of the larger batch that this one is a part of, such as that of all workers; None: it stands alone.
+        parts: number of equal micro-batches whose gradients are accumulated, to save memory.
+        normalizers: the loss normalisers of the larger batch that this one is a part of, such as all workers' batches
+            together; None if it stands alone.
     """
 
     indices: Tensor
@@ -105,7 +106,7 @@ class Objective(nn.Module):
         return self
 
     def resume_training(self) -> None:
-        """Give each module the mode that its owner gave it: frozen parts may be in evaluation mode."""
+        """Restore each module's original train or eval mode; the user may have put frozen parts in evaluation mode."""
         for module in self._with_own_train:
             module.train()
         self.training = True
@@ -113,7 +114,7 @@ class Objective(nn.Module):
             module.training = mode
 
     def targets(self, y: Any) -> dict[str, Any]:
-        """Return the targets as a keyword argument of the model if it computes its loss itself; else nothing."""
+        """Return the keyword argument that passes the targets to a model that computes its own loss; otherwise {}."""
         if self.loss is not own_loss:
             return {}
         taken = inspect.signature(self.model.forward).parameters
@@ -123,7 +124,7 @@ class Objective(nn.Module):
         """Return the mean loss of a batch, with the l2 penalty and the distance correlation.
 
         Args:
-            observer: of the model and its loss; it may weight the loss, but not the penalties.
+            observer: a context that observes the model and its loss; it may reweight the loss, but not the penalties.
         """
         targets, leakage = self.targets(y), None
         with observer or nullcontext():
@@ -143,7 +144,7 @@ class Objective(nn.Module):
         return value
 
     def _require_own_loss(self, output: Any) -> None:
-        """Refuse an output that torch's losses can't take."""
+        """Raise an error if the loss is a torch function, since that can't take the model's non-tensor output."""
         if getattr(self.loss, "__module__", "") == nn.functional.__name__:
             raise TaskError(
                 f"the model returns a `{type(output).__name__}`, but `{self.loss.__name__}` takes a tensor",
@@ -152,7 +153,7 @@ class Objective(nn.Module):
 
 
 def apply(model: nn.Module, x: Any, **named: Any) -> Any:
-    """Return a model's output for an input: one tensor, several in a tuple, or a mapping of keyword arguments.
+    """Call a model on an input that is one tensor, a tuple of positional arguments, or a mapping of keywords.
 
     Args:
         named: further keyword arguments.
@@ -166,11 +167,11 @@ class Gradient:
     """Map (parameters (d,), batch) to (loss, gradient (d,)).
 
     Args:
-        objective: its parameters are overwritten by every call.
-        layout: of `objective`.
+        objective: the model and its loss; every call overwrites its parameters.
+        layout: the flat layout of `objective`.
         data: the training data, which batches index.
         settings: how gradients are computed.
-        buffer_factor: of the changes of buffers that a batch causes: a number, or a function of the batch; None: 1.
+        buffer_factor: the factor that scales a batch's buffer changes: a number, or a function of the batch; None: 1.
     """
 
     def __init__(
@@ -223,7 +224,7 @@ class Gradient:
             return self._compute(parameters, batch)[:2]
 
     def _compute_first(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
-        """Compute the first gradient, and learn from it what `probe` would need another pass for."""
+        """Compute the first gradient, and do the checks of `probe` in the same pass to save an extra one."""
         buffers = self._copy_constant_buffers()
         with self.seeded(batch.seed) as drawn:
             loss, gradient, unused = self._compute(parameters, batch)
@@ -237,13 +238,13 @@ class Gradient:
     def descend(self, parameters: Tensor, batch: Batch, lr: float, decay: float = 0.0) -> float:
         """Do one step of plain SGD on one batch, in place, and return the loss.
 
-        The bits are those of an `Update` by the gradient, which is never gathered in one tensor here.
+        The result is bit-identical to applying an `Update`, but the gradient is never concatenated into one tensor.
 
         Args:
             decay: the weight decay.
 
         Raises:
-            TaskError: as a call does; the parameters are not changed.
+            TaskError: in the same cases as `__call__`; the parameters are then unchanged.
         """
         self.probe(parameters, batch)
         with self.seeded(batch.seed) if self.stochastic else nullcontext():
@@ -257,11 +258,11 @@ class Gradient:
         return loss
 
     def seeded(self, seed: int) -> AbstractContextManager[Drawn]:
-        """Seed torch's random state, and restore it afterwards."""
+        """Return a context that seeds torch's generators for the model's device, and restores them on exit."""
         return seeded(seed, self._parameters[0].device)
 
     def probe(self, parameters: Tensor, batch: Batch) -> None:
-        """Find out, on the first batch, whether the module is stochastic.
+        """Run a one-time trial pass to find out whether the module draws random numbers.
 
         Raises:
             TaskError: if it changes a buffer that did not change in the trial pass of `changing_buffers`, or a
@@ -287,6 +288,7 @@ class Gradient:
         return {name: each.clone() for name, each in self.objective.named_buffers() if name not in self._buffers}
 
     def _require_unchanged(self, buffers: Mapping[str, Tensor]) -> None:
+        """Raise a `TaskError` if a buffer that was assumed to be constant differs from its saved copy."""
         for name, buffer in self.objective.named_buffers():
             if name not in self._buffers and not torch.equal(buffers[name], buffer):
                 raise TaskError(
@@ -299,7 +301,7 @@ class Gradient:
         """Return the normaliser of each of `loss_weights.terms` for a batch; see `combine_counts`.
 
         Args:
-            keep: the batch's gradient is computed next, so that its samples should not be read again.
+            keep: whether to cache the batch's samples because its gradient is computed next.
 
         Raises:
             TaskError: if the model or its loss raises an exception.
@@ -318,14 +320,14 @@ class Gradient:
         return [sum(each) for each in zip(*counts, strict=True)]
 
     def normalize(self, parameters: Tensor, batches: Sequence[Batch], *, keep: bool = False) -> Normalizers | None:
-        """Return the normalisers of several batches that count as one; None if the loss needs none."""
+        """Compute the loss normalisers of several batches taken together; None if the loss needs none."""
         if not self.loss_weights.terms:
             return None
         counts = [self.count(parameters, each, keep=keep) for each in batches]
         return combine_counts(counts, [len(each.indices) for each in batches])
 
     def skip_probe(self) -> None:
-        """Take the module for one that draws no random numbers, where the caller has seeded the generators."""
+        """Skip `probe` and treat the module as deterministic; for callers that seed the generators themselves."""
         self._probed = True
 
     def adopt(self, parameters: Tensor) -> None:
@@ -339,7 +341,7 @@ class Gradient:
 
     @property
     def sequential(self) -> str | None:
-        """Why gradients of several workers can't be computed in one pass; None if nothing is known against it."""
+        """The reason why several workers' gradients can't be vectorised in one pass; None if no reason is known."""
         if self.layout.buffers:
             return "the model has running statistics"
         if not self.data.in_memory:
@@ -371,7 +373,7 @@ class Gradient:
         return loss, set_marks(self.layout, gradient, unused), unused
 
     def _pieces_and_unused(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor], frozenset[str]]:
-        """Return what `_in_pieces` does, and the names of the parameters without a gradient."""
+        """Return the loss, one flat gradient per layout entry, and the names of the parameters without a gradient."""
         self._backward_pass.begin_batch()
         loss, pieces = self._in_pieces(parameters, batch)
         return loss, pieces, self._backward_pass.end_batch(parameters)
@@ -385,7 +387,7 @@ class Gradient:
             self.objective.resume_training()
 
     def _in_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
-        """Return the loss, and the gradient as one flat tensor for each place of the layout."""
+        """Return a batch's loss, and its gradient as one flat tensor for each parameter and buffer of the layout."""
         self._prepare(parameters, batch)
         frozen, whole = self._frozen.read(), batch.normalizers
         if whole is None and len(self.divide(batch)) > 1:
@@ -413,7 +415,7 @@ class Gradient:
         return total, [*gradients, *self._buffer_changes(parameters, batch)]
 
     def _without_labels(self, parameters: Tensor, batch: Batch) -> Normalizers | None:
-        """Return the normalisers of a batch for which one of them is 0; None for any other batch."""
+        """Return a batch's normalisers if one of them is 0, i.e. a loss term has no labels; otherwise None."""
         try:
             whole = self.normalize(parameters, [batch])
         except TaskError:
@@ -423,7 +425,7 @@ class Gradient:
     def _accumulate(
         self, parameters: Tensor, batch: Batch, whole: Normalizers | None
     ) -> tuple[float, list[Tensor], bool]:
-        """Return the loss and the gradients of a batch, and whether its parts were weighted by their samples only."""
+        """Accumulate loss and gradients over a batch's micro-batches; also return whether no term was reweighted."""
         if whole is not None:
             self.adopt(parameters)  # counting may have changed buffers
         parts, total, gradients, is_neutral = self.divide(batch), 0.0, list[Tensor](), True
@@ -448,18 +450,19 @@ class Gradient:
             parameter.requires_grad = name not in frozen
 
     def divide(self, batch: Batch) -> list[tuple[Tensor, tuple[str | int, ...]]]:
-        """Return the positions and streams of the parts of a batch whose gradients are accumulated."""
+        """Split a batch into micro-batches for gradient accumulation; return each one's indices and random stream."""
         parts = batch.indices.tensor_split(min(max(self.settings.accumulate, batch.parts), len(batch.indices)) or 1)
         if len(parts) == 1:
             return [(batch.indices, batch.stream)]
         return [(indices, (*batch.stream, "part", number)) for number, indices in enumerate(parts)]
 
     def expect(self, batch: Batch) -> None:
-        """Let the data prepare a batch that will be needed soon."""
+        """Prefetch the samples of a batch that will be needed soon."""
         for indices, stream in self.divide(batch):
             self.data.expect(indices, batch.rand, stream)
 
     def _take(self, indices: Tensor, rand: Rand, stream: tuple[str | int, ...]) -> tuple[Any, Any]:
+        """Return the inputs and targets of samples, from the cache that `count` fills or from the training data."""
         if (kept := self._taken.pop(stream, None)) is not None and torch.equal(kept[0], indices):
             return kept[1:]
         try:
@@ -470,7 +473,7 @@ class Gradient:
             raise TaskError(f"reading the training data failed: {describe_exception(error)}") from error
 
     def _backward(self, x: Any, y: Any, share: float, weighting: Weighting | None) -> tuple[float, list[Tensor]]:
-        """Return the loss of samples, and its gradients, times a share: flat, one for each parameter."""
+        """Return the loss, and each parameter's flat gradient times `share`; with float16, retry after an overflow."""
         if self.settings.precision != "float16":
             return self._scaled(x, y, share, 1.0, weighting)
         held = [*self.objective.buffers(), *self._buffers.values()]
@@ -486,6 +489,9 @@ class Gradient:
     def _scaled(
         self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
     ) -> tuple[float, list[Tensor]]:
+        """Run one forward and backward pass with a loss scale; return the loss and the unscaled gradients times
+        `share`.
+        """
         with report_failure(), self.checkpoints.apply(weighting is not None) if self.checkpoints else nullcontext():
             loss = self._loss(x, y, weighting)
         value = require_scalar(loss).item()
@@ -511,11 +517,13 @@ class Gradient:
         return _compute_loss(self.objective, self.settings, x, y, observer)
 
     def buffer_factor(self, batch: Batch) -> float:
-        """Return the factor of the changes of buffers that a batch causes."""
+        """Return the factor by which a batch's buffer changes are scaled."""
         return self.buffer_factors(batch) if callable(self.buffer_factors) else self.buffer_factors
 
     def _buffer_changes(self, parameters: Tensor, batch: Batch) -> list[Tensor]:
-        """Return the old value minus the new one of each buffer, flat; an optimizer subtracts this change as it is."""
+        """Return each buffer's old value minus its new value, flattened; an optimizer subtracts this change
+        unscaled.
+        """
         if not self._buffers:
             return []
         views = self._buffer_views if parameters is self._adopted else self.layout.buffer_views(parameters)
@@ -534,7 +542,7 @@ def report_failure() -> Iterator[None]:
     except Exception as error:
         problem = f"the model or its loss failed: {describe_exception(error)}"
         of_classes = "Long" in problem and "Float" in problem
-        raise TaskError(problem, "classes are whole numbers: `y.long()`" if of_classes else None) from error
+        raise TaskError(problem, "class labels must be integers: `y.long()`" if of_classes else None) from error
 
 
 def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
@@ -553,7 +561,7 @@ def _observe(
     y: Any,
     observer: Observer | None,
 ) -> None:
-    """Compute a loss for an observer, and leave the buffers and torch's random state as they are."""
+    """Compute the loss under an observer, then restore the buffers and torch's random state."""
     before = [each.clone() for each in buffers.values()]
     if not objective.training:
         objective.resume_training()
@@ -571,7 +579,7 @@ def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens
     The module stays as it is.
 
     Args:
-        has_tokens: whether a sample is a sequence of tokens, so that two are enough, and more take much memory.
+        has_tokens: whether samples are token sequences; then the trial uses only two, since more take much memory.
     """
     has_buffers = any(True for _ in objective.buffers())
     if not has_buffers and not frozen_parameters(objective):
@@ -581,7 +589,7 @@ def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens
 
 
 def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
-    """Return the number of samples that a training step needs; the module stays as it is.
+    """Return the smallest batch size with which the model can train; the module is unchanged.
 
     It is 2 for batch normalisation of vectors: one sample has no variance, and torch refuses it.
     """
@@ -592,7 +600,7 @@ def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
 
 
 def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> frozenset[str] | None:
-    """Return the names of what a forward pass in training mode changes, or None if it fails; it is restored."""
+    """Run a trial forward pass, undo it, and return the buffers and frozen parameters it changed; None on failure."""
     before = {name: buffer.clone() for name, buffer in objective.named_buffers()}
     device = next((each.device for each in objective.parameters()), "cpu")
     frozen = frozen_parameters(objective)
@@ -613,7 +621,7 @@ def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> f
 
 
 def _with_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError:
-    """Return an error that names the sample of a batch which is not finite, if there is one."""
+    """Extend an error by the index of a non-finite sample in the batch; return it unchanged if there is none."""
     found = first_not_finite((x, y))
     if found is None:
         return error
@@ -624,7 +632,7 @@ def _with_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError
 
 
 def require_scalar(loss: Any) -> Tensor:
-    """Return a loss; raise TaskError if it is not one number."""
+    """Return the loss; raise a `TaskError` if it is not a floating-point scalar tensor."""
     if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.is_floating_point():
         shape = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else repr(type(loss).__name__)
         raise TaskError(f"the loss must be a scalar tensor, got {shape}", "end the loss with `.mean()`")
@@ -645,10 +653,10 @@ _TOO_LARGE = (
 
 
 def made(model: Callable[[], Any]) -> nn.Module:
-    """Return a new model of a task.
+    """Call a task's model factory, and return the new model.
 
     Raises:
-        TaskError: if there is none.
+        TaskError: if the factory fails, or does not return an `nn.Module`.
     """
     try:
         with limit_parameters():

@@ -1,6 +1,6 @@
-"""A trained model as units in their order, of which one machine computes some, and others the rest.
+"""A trained model as a sequence of units (layers), so that inference can be split across machines.
 
-The units are those that a pipeline has; see `quorate.training.divided_training`.
+The units are the same as in a pipeline; see `quorate.training.divided_training`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quorate.training.gradient import apply, describe_exception
 
 
 def trained_units(task: Task) -> DividedTraining:
-    """Return the units of a task's model, whatever its training needs besides: penalties, precision, first weights."""
+    """Split a task's model into units for inference, ignoring its penalties, precision and initial weights."""
     plain = replace(task, weights=None, l2=0.0, unfreeze={}, distance_correlation={})
     plain = replace(plain, training=TrainingSettings(), buffers=BufferSettings())
     return DividedTraining(plain, iid, 1, Rand(0))
@@ -31,11 +31,11 @@ class InferenceUnits:
     """The units of a trained model.
 
     Args:
-        model: in evaluation mode; the units share its parameters.
-        task: what it was trained for.
+        model: the trained model, in evaluation mode; the units share its parameters.
+        task: the task that the model was trained on.
 
     Raises:
-        RecipeError: if the model can't be cut.
+        RecipeError: if the model can't be split into units.
     """
 
     def __init__(self, model: nn.Module, task: Task) -> None:
@@ -51,7 +51,7 @@ class InferenceUnits:
         self.like(1, 0)  # torch loads what it needs for the device "meta", which takes over a second
 
     def _require_equal(self, model: nn.Module, example: Tensor) -> None:
-        """Refuse units that do not compute what the model does, e.g. of a sequence with a `forward` of its own."""
+        """Raise an error if the units in sequence don't reproduce the model, e.g. if it has a custom `forward`."""
         with torch.no_grad():
             whole = apply(model, example)
         divided = self.compute(example, 0, len(self.names))
@@ -63,7 +63,7 @@ class InferenceUnits:
             )
 
     def index(self, name: str) -> int:
-        """Return the number of a unit.
+        """Return the position of the named unit.
 
         Raises:
             RecipeError: if there is none of that name.
@@ -73,7 +73,7 @@ class InferenceUnits:
         return self.names.index(name)
 
     def compute(self, activations: Activations, start: int, stop: int) -> Activations:
-        """Apply the units from `start` up to `stop` to what the unit before `start` returns, or to the inputs.
+        """Apply the units `start:stop` to the previous unit's output, or to the model's inputs if `start` is 0.
 
         Raises:
             RecipeError: if a unit fails.
@@ -87,10 +87,10 @@ class InferenceUnits:
         return activations
 
     def like(self, samples: int, start: int) -> tuple[Tensor, ...]:
-        """Return tensors without memory like those that a unit takes for so many samples.
+        """Return meta tensors with the shapes of a unit's inputs, for a batch of the given size.
 
         Args:
-            start: the unit's number; the number of units for the model's output.
+            start: the unit's index; pass the number of units to get the model's output.
         """
         outputs = self._divided.outputs_like(samples)
         return each_of(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)

@@ -32,15 +32,15 @@ def initialize_lazy_modules(model: nn.Module, data: Data, rand: Rand) -> None:
     for module, mode in modes:
         module.training = mode
     if left := [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]:
-        raise TaskError(f"`{left[0]}` is of a lazy module that the first samples don't reach", hint)
+        raise TaskError(f"`{left[0]}` belongs to a lazy module that the first samples don't reach", hint)
 
 
 def load_weights(model: nn.Module, path: Path, *, part: bool = False) -> None:
     """Load parameters and buffers into a model, in place.
 
     Args:
-        path: of a safetensors file, or the folder of a finished run.
-        part: the model is a part of the one that the file is of.
+        path: path of a safetensors file, or the folder of a finished run.
+        part: whether the model is only a part of the model stored in the file.
 
     Raises:
         RecipeError: if the file can't be read.

@@ -1,6 +1,6 @@
-"""What a model returns for several batches, joined: a tensor, or several in a tuple or in an object.
+"""Concatenate a model's outputs for several batches; an output is a tensor, or a tuple or object of tensors.
 
-Models of `transformers` return objects that are mappings of names to tensors, and to other things.
+Models of `transformers` return objects that map names to tensors and to other values.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from torch import Tensor
 
 
 class Fields(dict[str, Any]):
-    """The attributes of an object that is no mapping."""
+    """A dict with attribute access, which holds the attributes of an output object that is not a mapping."""
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -23,7 +23,7 @@ class Fields(dict[str, Any]):
 
 
 def on_cpu(output: Any) -> Any:
-    """Return an output with its tensors on the CPU, without what is neither a tensor nor holds any, such as a cache."""
+    """Move a nested output's tensors to the CPU; members without tensors, such as a cache, become None."""
     if isinstance(output, Tensor):
         return output.cpu()
     if isinstance(output, Mapping):
@@ -35,22 +35,23 @@ def on_cpu(output: Any) -> Any:
 
 
 def bytes_of(output: Any) -> int:
-    """Return how much memory the tensors of an output take."""
+    """Return the total bytes of the tensors in a nested model output."""
     return sum(each.numel() * each.element_size() for each in _tensors(output))
 
 
 def shapes_of(output: Any) -> tuple[torch.Size, ...]:
-    """Return the shapes of the tensors of an output without their first dimension, the samples."""
+    """Return the shapes of the tensors in a nested model output, without the batch dimension."""
     return tuple(each.shape[1:] for each in _tensors(output))
 
 
 def joined(outputs: Sequence[Any], samples: Sequence[float], padding: float | None = None) -> Any:
-    """Return the outputs for several batches as one, whose scalars, such as losses, are weighted means.
+    """Concatenate the outputs of several batches; scalars, such as losses, become weighted means.
 
     Args:
-        outputs: at least one; all like the first.
+        outputs: one or more outputs, all with the same structure.
         samples: the weight of each batch: its number of samples, or the normaliser of its loss.
-        padding: fills up tensors that are shorter than those of other batches; None: all have one shape.
+        padding: the value that pads tensors which are shorter than those of other batches; None: all have the same
+            shape.
     """
     first = outputs[0]
     if len(outputs) == 1:
@@ -69,7 +70,7 @@ def joined(outputs: Sequence[Any], samples: Sequence[float], padding: float | No
 
 
 def pad(batch: Tensor, shape: Sequence[int], value: float) -> Tensor:
-    """Return a batch (n, ...) whose samples are filled up at their ends to a shape."""
+    """Pad the samples of a batch (n, ...) at their ends to the given shape."""
     if list(batch.shape[1:]) == list(shape):
         return batch
     found = batch.new_full((len(batch), *shape), value if batch.dtype.is_signed else max(0, value))
@@ -78,7 +79,7 @@ def pad(batch: Tensor, shape: Sequence[int], value: float) -> Tensor:
 
 
 def take_rows(output: Any, rows: slice) -> Any:
-    """Return the part of an output that belongs to some samples."""
+    """Slice every tensor of a nested output along the batch dimension."""
     if isinstance(output, Tensor):
         return output[rows] if output.dim() else output
     if isinstance(output, Mapping):
@@ -94,7 +95,7 @@ def _tensors(output: Any) -> list[Tensor]:
 
 
 def _like(output: Any, parts: Any) -> Any:
-    """Return an object of the kind of an output, with other parts."""
+    """Build a container of the same type as `output` from the given members."""
     kind = type(output)
     if isinstance(output, Mapping):
         return parts if kind is dict else kind(**parts)

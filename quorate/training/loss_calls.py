@@ -1,4 +1,4 @@
-"""Records what a loss or a model passes to torch's loss functions, and so which labels count and how they align."""
+"""Record the arguments that a loss or model passes to torch's losses, to learn which labels count and align."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class LossCalls(CallMode):
     """A context that records the calls of torch's loss functions.
 
     Args:
-        substitute: returned in place of the result of a loss without reduction, in the shape of that result.
+        substitute: a function that maps the result of an unreduced loss to a replacement of the same shape.
     """
 
     def __init__(self, substitute: Callable[[Tensor], Tensor] | None = None) -> None:
@@ -56,6 +56,6 @@ class LossCalls(CallMode):
         return result
 
     def compute_normalizer(self) -> float | None:
-        """Return the common denominator of the recorded means over a batch; None if they have none."""
+        """Return the denominator that all recorded mean losses share; None if they differ or are not means."""
         counts = {count_terms(call.function, call.target, call.options) for call in self.calls}
         return counts.pop() if len(counts) == 1 else None

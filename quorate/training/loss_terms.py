@@ -1,7 +1,8 @@
-"""Find the terms of a loss, and what each is divided by, by observing the loss on two small batches.
+"""Find the terms of a loss, and the denominator of each, by observing the loss on two small batches.
 
-A term is a reduction of which the loss is a linear function: the derivative by it is the same for both batches. A loss
-that is no sum of such terms, as a contrastive loss or the root of a mean, can't be computed from parts of a batch.
+A term is a reduction in which the loss is linear: the derivative with respect to it is the same for both batches. A
+loss that is not a sum of such terms, such as a contrastive loss or the root of a mean, can't be computed from
+sub-batches.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ _SELECTING = frozenset([torch.masked_select, Tensor.masked_select, torch.nonzero
 
 @dataclass(frozen=True)
 class Term:
-    """A term of a loss.
+    """An additive term of a loss: a sum or a mean over samples.
 
     Args:
-        site: The place of its reduction; None if the term is the whole loss.
-        is_sum: it is the sum over the samples, and not a mean.
-        count: returns its normaliser for the targets of a batch; None: only a forward pass tells it.
-        varies: the normaliser may differ between samples of the same shapes.
-        ignored: the label that it ignores, if it has class labels.
-        of_outputs: the normaliser depends on the model's inputs or outputs.
+        site: The code location of the term's reduction; None if the term is the whole loss.
+        is_sum: whether the term is a sum over the samples rather than a mean.
+        count: a function from a batch's targets to the term's normaliser; None if that needs a forward pass.
+        varies: whether the normaliser may differ between samples of the same shapes.
+        ignored: the label that the term ignores, if it has class labels.
+        of_outputs: whether the normaliser depends on the model's inputs or outputs.
     """
 
     site: Site | None
@@ -52,7 +53,7 @@ class Term:
 
 
 def known_terms(loss: Callable[..., Any]) -> list[Term] | None:
-    """Return the terms of one of torch's losses, or of one that declares its normaliser; None for any other."""
+    """Return the terms of a torch loss, or of a loss that declares its normaliser; None for any other loss."""
     count = partial(compute_normalizer, loss)
     if getattr(loss, "normalizer", None) is not None:
         return [Term(None, count=count, varies=True)]
@@ -68,7 +69,7 @@ def known_terms(loss: Callable[..., Any]) -> list[Term] | None:
 
 
 class _From(Flag):
-    """What a tensor is computed from."""
+    """Flags for a tensor's provenance: whether it derives from inputs, targets, a sum or a mask."""
 
     NOTHING = 0
     INPUTS = auto()
@@ -78,7 +79,7 @@ class _From(Flag):
 
 
 class _Origin(NamedTuple):
-    """What a tensor is computed from; and the length of a dimension that a mask has selected, with the mask's."""
+    """A tensor's provenance, plus the length of a dimension selected by a mask, and that mask's provenance."""
 
     values: _From = _From.NOTHING
     length: int = -1
@@ -87,7 +88,7 @@ class _Origin(NamedTuple):
 
 @dataclass(frozen=True)
 class _Seen:
-    """A reduction of a trial: its value, and what its operand and its normaliser are computed from."""
+    """A reduction recorded in a trial: its value, and the provenance of its operand, normaliser and target."""
 
     reduction: Reduction
     value: Tensor
@@ -97,14 +98,14 @@ class _Seen:
 
 
 class Trial(ReductionMode):
-    """A context that records the reductions of the forward pass of one batch; see `Weighting` for `finish`."""
+    """An `Observer` that records the reductions in one batch's forward pass, and the provenance of its tensors."""
 
     def __init__(self, x: Any, y: Any, samples: int) -> None:
         super().__init__()
         self.y, self.samples = y, samples
         self.seen = dict[Site, _Seen]()
         self.slopes = dict[Site, float]()
-        """The derivative of the loss by each reduction that it depends on."""
+        """The derivative of the loss with respect to each reduction that it depends on."""
         self.whole: Site | None = None
         """The reduction that is the loss itself."""
         self.may_branch = False
@@ -116,11 +117,12 @@ class Trial(ReductionMode):
             self._origins[tensor] = _Origin(_From.TARGETS)
 
     def _origin(self, value: Any) -> _Origin:
+        """Return a tensor's recorded provenance; an empty one for unknown tensors and other values."""
         found: _Origin = self._origins.get(value, _Origin()) if isinstance(value, Tensor) else _Origin()
         return found
 
     def called(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
-        """Pass on what the arguments are computed from to the result."""
+        """Propagate provenance from the arguments of a torch call to its result."""
         given = list(find_tensors(arguments))
         origins = [self._origin(each) for each in given]
         values = _From.NOTHING
@@ -146,7 +148,7 @@ class Trial(ReductionMode):
             self._origins[tensor] = selected._replace(values=values)
 
     def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
-        """Record a reduction."""
+        """Record a reduction with its provenance, and return a copy of its value."""
         operand, target = self._origin(reduction.operand), self._origin(reduction.options.get("target"))
         count = operand.selection
         if reduction.kind == "division":
@@ -160,7 +162,7 @@ class Trial(ReductionMode):
         return value.clone()  # which the loss may change in place
 
     def finish(self, loss: Any, output: Any) -> Any:
-        """Compute the derivatives of the loss by the reductions."""
+        """Record the derivative of the loss with respect to each reduction, and return the loss unchanged."""
         if not isinstance(loss, Tensor) or loss.dim() or not loss.requires_grad or not self.seen:
             return loss
         values = [each.value for each in self.seen.values()]
@@ -188,7 +190,7 @@ def observed_terms(first: Trial, second: Trial) -> list[Term]:
 
 
 def _classify(first: Trial, second: Trial, site: Site) -> Term | None:
-    """Return how a reduction depends on the samples; None if it is a constant factor or a penalty on parameters."""
+    """Describe a reduction as a `Term`; return None if it is only a constant factor or a penalty on parameters."""
     one, other = first.seen[site], second.seen[site]
     reduction, counts = one.reduction, (one.reduction.count, other.reduction.count)
     if reduction.kind == "division":
@@ -224,13 +226,14 @@ def _classify(first: Trial, second: Trial, site: Site) -> Term | None:
 
 
 def _arrangements(ignored: int) -> Iterator[Callable[[Tensor], Tensor]]:
-    """Yield the usual ways from targets to labels: as they are, and shifted as in causal language models."""
+    """Yield the usual functions from targets to labels: identity, and the shifts of causal language models."""
     yield lambda y: y
     yield lambda y: y[..., 1:]
     yield lambda y: functional.pad(y[..., 1:], (0, 1), value=ignored)
 
 
 def _are_labels(labels: Callable[[Tensor], Tensor], trial: Trial, site: Site) -> bool:
+    """Return whether transforming a trial's targets gives exactly the labels of the loss call at `site`."""
     if not isinstance(trial.y, Tensor):
         return False
     target = trial.seen[site].reduction.options["target"]
@@ -240,11 +243,12 @@ def _are_labels(labels: Callable[[Tensor], Tensor], trial: Trial, site: Site) ->
 def _count_labels(
     function: Callable[..., Any], labels: Callable[[Tensor], Tensor], options: dict[str, Any], y: Tensor
 ) -> float | None:
+    """Return the denominator of a classification loss for targets `y`, after transforming them to labels."""
     return count_terms(function, labels(y).long(), options)
 
 
 def _nodes_before(value: Tensor) -> set[Any]:
-    """Return the nodes of the graph from which a value is computed."""
+    """Return all autograd nodes upstream of a value."""
     found, waiting = set[Any](), [value.grad_fn]
     while waiting:
         node = waiting.pop()

@@ -37,12 +37,12 @@ _FEWEST_READ, _MOST_READ, _READ_ENTRIES = 16, 1 << 10, 1 << 21  # of samples tha
 
 
 class Normalizers(NamedTuple):
-    """What a part of a batch must know of the whole batch.
+    """The loss denominators of a whole batch, which each of its parts needs to weight its loss.
 
     Args:
-        per_sample: the normaliser of each term over the number of samples.
+        per_sample: the normaliser of each term, divided by the number of samples.
         samples: The number of samples of the whole batch.
-        assumed: they were not counted, since all samples that were tried have the same.
+        assumed: whether the values were assumed rather than counted, because all sampled examples had the same.
     """
 
     per_sample: tuple[float, ...]
@@ -58,7 +58,7 @@ def combine_counts(
     Args:
         counts: The normaliser of each term, for each part.
         sizes: The number of samples of each part.
-        weights: The weights of the parts in the average of their gradients; None: their shares of the samples.
+        weights: The weights of the parts in the average of their gradients; None: their fractions of the samples.
     """
     shares = [size / sum(sizes) for size in sizes] if weights is None else weights
     per_sample = tuple(
@@ -114,7 +114,7 @@ class Weighting(ReductionMode):
             super().__exit__(*details)
 
     def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
-        """Weight a reduction that is a term."""
+        """If a reduction is a term of the loss, record its count and return its weighted value."""
         number = self._numbers.get(reduction.site)
         if number is None:
             return value
@@ -122,7 +122,7 @@ class Weighting(ReductionMode):
         return self._weigh(number, value)
 
     def finish(self, loss: Any, output: Any) -> Any:
-        """Weight a loss that is one term."""
+        """Weight the loss if it is a single term; otherwise return it unchanged."""
         if None not in self._numbers or not isinstance(loss, Tensor) or loss.dim():
             return loss
         if not self._terms[0].is_sum and not self.counts[0]:  # the loss is NaN
@@ -131,6 +131,7 @@ class Weighting(ReductionMode):
         return self._weigh(0, loss)
 
     def _weigh(self, number: int, value: Tensor) -> Tensor:
+        """Multiply a term's value by the weight that makes the parts' losses add up to the whole batch's loss."""
         if self._whole is None:
             return value
         if self._terms[number].is_sum:
@@ -145,12 +146,12 @@ class Weighting(ReductionMode):
 
 
 class LossWeights:
-    """The terms of a task's loss that need weights on its training data; they are found when first needed.
+    """The terms of a task's loss that need reweighting when a batch is split; they are found on first use.
 
     All workers find the same ones, since each has the same data and model.
 
     Args:
-        forward: it leaves no trace in the model or in torch's random state.
+        forward: a function that computes the loss without changing the model or torch's random state.
     """
 
     def __init__(self, loss: Callable[..., Any], forward: Forward, data: Data) -> None:
@@ -158,7 +159,9 @@ class LossWeights:
         self._warnings = set[str]()
 
     def fork(self) -> LossWeights:
-        """Return the same weights, for a trial whose warnings must not use up those of the run."""
+        """Return a copy with its own record of warnings, so that a trial doesn't suppress the run's one-time
+        warnings.
+        """
         forked = copy(self)
         forked.terms, forked.assumed, forked._warnings = self.terms, self.assumed, set()
         return forked
@@ -181,7 +184,9 @@ class LossWeights:
 
     @cached_property
     def assumed(self) -> Normalizers | None:
-        """The normalisers of any batch of samples that are read one by one, if all that were tried have the same."""
+        """For data that is not in memory, the normalisers assumed for every batch if all sampled examples agree; else
+        None.
+        """
         terms = self.terms
         if self._data.in_memory or not terms or not self._read or any(e.varies or e.count is None for e in terms):
             return None
@@ -194,7 +199,7 @@ class LossWeights:
 
     @property
     def vary(self) -> bool:
-        """Whether the parts of a batch must be counted."""
+        """Whether the normalisers vary, so that they must be counted for each part of a batch."""
         return bool(self.terms) and self.assumed is None
 
     @property
@@ -206,7 +211,7 @@ class LossWeights:
         """Return the normaliser of each term for some samples.
 
         Args:
-            forward: A forward pass to use in place of that of the trials.
+            forward: A forward pass to use instead of the one given to the constructor.
         """
         weighting = Weighting(self.terms, y, samples, None)
         if self.need_forward:
@@ -215,11 +220,11 @@ class LossWeights:
         return weighting.counts
 
     def are_empty(self, whole: Normalizers) -> list[bool]:
-        """Return for each term whether it is a mean over nothing in a batch."""
+        """Return for each term whether it is a mean over zero labels in a batch."""
         return [not (term.is_sum or each) for term, each in zip(self.terms, whole.per_sample, strict=True)]
 
     def warn(self, whole: Normalizers, is_neutral: bool) -> None:
-        """Warn, once, of a batch without any label, and of one that contradicts the assumed normalisers.
+        """Warn once about a batch without any label, and once about a batch that contradicts the assumed normalisers.
 
         Args:
             is_neutral: whether all weights of a part of the batch were 1.
@@ -227,9 +232,9 @@ class LossWeights:
         text = None
         if whole.assumed and not is_neutral:
             text = (
-                "some samples have another number of labels than all that were tried before the run, so that the"
-                " gradients of their steps are slightly too small or too large; to have the labels counted in every"
-                " step, give the loss the attribute `normalizer`, a function from the targets to that number"
+                "some samples have a different number of labels than those checked before the run, so the gradients of"
+                " their steps are slightly too small or too large; to have the labels counted in every step, give the"
+                " loss the attribute `normalizer`, a function from the targets to that number"
             )
         elif all(self.are_empty(whole)):
             text = "all labels of a batch are ignored: its loss and gradient count as 0, where PyTorch's loss is NaN"
@@ -238,7 +243,9 @@ class LossWeights:
             warnings.warn(QuorateWarning(text), stacklevel=2)
 
     def _observe(self) -> list[Term]:
-        """Return the terms that two trials show; none if these fail, which the first gradient then reports."""
+        """Find the loss's terms from two trial batches; return [] if they fail, as the first gradient reports the
+        error.
+        """
         for saves_memory in (True, False):  # a model may compute gradients in its forward pass
             try:
                 return observed_terms(*(self._try_with_labels(places, saves_memory) for places in _TRIALS))
@@ -247,7 +254,7 @@ class LossWeights:
         return []
 
     def _try_with_labels(self, places: Sequence[float], saves_memory: bool) -> Trial:
-        """Return the trial with the most terms: a loss may leave out those for which a batch has no labels."""
+        """Try several batches and return the trial with the most terms, since a loss may skip terms without labels."""
         best, may_branch = None, False
         for indices in self._list_attempts(places):
             trial = self._try(indices, saves_memory)
@@ -260,7 +267,7 @@ class LossWeights:
         return best
 
     def _list_attempts(self, places: Sequence[float]) -> Iterator[list[int]]:
-        """Yield the positions of the samples of trials; the last has the extreme targets, which may be rare."""
+        """Yield the sample indices of each trial batch; the last includes the extreme targets, which may be rare."""
         for attempt in range(_ATTEMPTS):
             indices = [int((place + attempt * _SHIFT) % 1 * len(self._data)) for place in places]
             yield indices
@@ -269,6 +276,7 @@ class LossWeights:
             yield [int(sums.argmin()), int(sums.argmax()), *indices[2:]]
 
     def _try(self, indices: Sequence[int], saves_memory: bool) -> Trial:
+        """Run the loss on the given samples under a `Trial`; with `saves_memory`, drop large saved tensors."""
         x, y = self._data.take(torch.tensor(indices), Rand(0), ("trial",))
         trial = Trial(x, y, len(indices))
         with torch.enable_grad(), saved_tensors_hooks(_keep_small, _restore) if saves_memory else nullcontext():
@@ -276,22 +284,25 @@ class LossWeights:
         return trial
 
     def _has_probabilities(self) -> bool:
+        """Return whether the targets are floating-point, i.e. class probabilities rather than indices."""
         y = self._data.y if self._data.in_memory else [each for _, each in self._read]
         return all(each.is_floating_point() for each in find_tensors(y))
 
     def _has_label(self, label: int | None) -> bool:
+        """Return whether the in-memory targets contain a label value."""
         return label is not None and _holds(self._data.y, label)
 
     def _ignores(self, term: Term) -> bool:
+        """Return whether the label that a term ignores occurs in the sampled targets."""
         return term.ignored is not None and any(_holds(y, term.ignored) for _, y in self._read)
 
     def _differs(self, measure: Callable[[Any, Any], object]) -> bool:
-        """Return whether the samples that were read differ in a function of their input shapes and targets."""
+        """Return whether a function of (input shapes, targets) gives different values for the sampled examples."""
         return len({measure(*each) for each in self._read}) != 1
 
     @cached_property
     def _read(self) -> list[tuple[Any, Any]]:
-        """The shapes of the inputs, and the targets, of all samples of a small data set, or some of a large one."""
+        """The input shapes and targets of a random sample of the training data, or of all of a small data set."""
         order = torch.randperm(len(self._data), generator=Rand(0).fold("normalizers").generator())[:_MOST_READ]
         found, entries = list[tuple[Any, Any]](), 0
         for indices in order.split(1):
@@ -307,25 +318,29 @@ class LossWeights:
 
 
 def _count_slopes(trial: Trial) -> int:
+    """Count the reductions in a trial for which the loss has a non-zero derivative."""
     return sum(map(bool, trial.slopes.values()))
 
 
 def _shapes(of_inputs: Any, y: Any) -> object:
+    """Return a sample's input shapes together with the shapes of its targets."""
     return of_inputs, tuple(each.shape for each in find_tensors(y))
 
 
 def _holds(y: Any, label: int) -> bool:
-    """Return whether targets hold a label; those of a small integer type can't hold all."""
+    """Return whether targets contain a label value; 8-bit targets are widened first, to avoid overflow."""
     return any(
         bool((each.long() == label).any() if each.itemsize < 2 else (each == label).any()) for each in find_tensors(y)
     )
 
 
 def _keep_small(tensor: Tensor) -> Any:
+    """Autograd pack hook: keep a saved tensor only if it is small."""
     return tensor.detach() if tensor.numel() <= _SMALL else None
 
 
 def _restore(kept: Tensor | None) -> Tensor:
+    """Autograd unpack hook: return a kept tensor, or raise if `_keep_small` has dropped it."""
     if kept is None:
         raise LookupError("a trial has not kept this tensor")
     return kept

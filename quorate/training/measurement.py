@@ -1,7 +1,8 @@
-"""The loss and the metrics of a whole test set, also if the model's outputs come in pieces.
+"""Compute the loss and the metrics of a whole test set, also if the model's outputs come in separate chunks.
 
-Outputs come in pieces if batches have different lengths, or don't fit into memory together. Accuracy is counted, and a
-loss is weighted by its normaliser. Every other metric sees all pieces at once, padded as transformers' `Trainer` does.
+Outputs come in chunks if batches have different lengths, or don't fit into memory together. Accuracy is counted across
+chunks, and a loss is weighted by its normaliser. Every other metric gets all chunks at once, padded as transformers'
+`Trainer` does.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from quorate.training.joined_outputs import bytes_of, joined, take_rows
 from quorate.training.loss_calls import LossCalls
 
 LOSS = "test_loss"
-"""The name of the loss among the measures."""
+"""The key of the loss among the metrics."""
 Measure = Callable[[Any, Any], Any]
 Measured = tuple[dict[str, float], dict[str, str]]
-"""Values by name, and by name the reasons why others are missing."""
+"""Metric values by name, and the reason why each failed metric is missing, by name."""
 
 _TOO_LARGE = (
     "it needs the outputs for all test data at once, which take over 1 GiB; use fewer test samples or, if it is a mean"
@@ -40,7 +41,7 @@ _NOT_EXACT = (
 
 
 def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Measured:
-    """Apply each measure to a model's output and the targets."""
+    """Apply each metric to a model's output and the targets; return the values and the reasons for any failures."""
     values, problems = dict[str, float](), dict[str, str]()
     output = output.cpu() if isinstance(output, Tensor) else output  # where the targets are
     for name, measure in measures.items():
@@ -58,10 +59,10 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
 
 
 def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data) -> Measured:
-    """Return the measures of all pieces together.
+    """Compute the loss and the metrics over all chunks of a model's outputs together.
 
     Args:
-        measures: the loss under the name `LOSS`, and metrics.
+        measures: the loss under the key `LOSS`, and the metrics.
         pieces: outputs and targets, as `outputs_on` yields them.
         data: The data set that the batches come from; its collator knows the padding of targets.
     """
@@ -106,24 +107,25 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
 
 
 def _is_mean(metric: Measure) -> bool:
+    """Return whether a metric is a weighted mean, so that it can be accumulated chunk by chunk."""
     return metric is accuracy or isinstance(metric, Accuracy) or hasattr(metric, "normalizer")
 
 
 class _Mean:
-    """A loss or a metric that is a weighted mean of its values for pieces."""
+    """Accumulates a loss or metric as a weighted mean of its values on chunks of outputs."""
 
     def __init__(self, measure: Measure, is_loss: bool) -> None:
         self._measure, self._sum, self._weight = measure, 0.0, 0.0
         self._adds_up = is_loss and is_sum(measure)
         self.may_be_padded = is_loss and not (measure is own_loss or unwrap_loss(measure) or _is_mean(measure))
-        """Whether it is a loss of the user, which is better applied to all pieces at once."""
+        """Whether this is a custom loss, which is better applied to all chunks at once."""
         self._factor: float | None = None
         self.is_exact = True
         self.problem: str | None = None
 
     @property
     def value(self) -> float:
-        """The mean of all pieces; nan if none has any weight."""
+        """The mean over all chunks (the sum for a summed loss); nan if the total weight is 0."""
         return self._sum if self._adds_up else self._sum / self._weight if self._weight else math.nan
 
     def add(self, piece: tuple[Any, Tensor]) -> None:
@@ -136,7 +138,7 @@ class _Mean:
                 self.problem = _describe(error)
 
     def _weigh(self, piece: tuple[Any, Tensor]) -> tuple[float, float]:
-        """Return the numerator and the denominator of a piece."""
+        """Return the numerator and the denominator that one chunk of outputs contributes to the mean."""
         measure, (output, y) = self._measure, piece
         if measure is accuracy or isinstance(measure, Accuracy):
             return measure.count(output, y) if isinstance(measure, Accuracy) else count_correct(output, y)
@@ -158,7 +160,7 @@ class _Mean:
 
 
 def _join(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float) -> tuple[Any, Tensor]:
-    """Return the outputs and the targets of pieces as one, each with its padding."""
+    """Concatenate the chunks' outputs and targets, padded with the values `of_outputs` and `of_targets`."""
     outputs, targets = zip(*pieces, strict=True)
     normalizers = [getattr(each, "normalizer", None) for each in pieces]
     weights = [len(y) if each is None else each for y, each in zip(targets, normalizers, strict=True)]
@@ -166,7 +168,7 @@ def _join(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: f
 
 
 def _pad_for_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], padding: float | None) -> float | None:
-    """Return the loss of all pieces at once; None if padding changes the loss of the shortest piece."""
+    """Compute the loss on all chunks padded into one batch; None if padding changes the shortest chunk's loss."""
     try:
         output, y = _join(pieces, 0.0, IGNORED if padding is None else padding)
         place = min(range(len(pieces)), key=lambda each: pieces[each][1][0].numel())

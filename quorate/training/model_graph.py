@@ -1,8 +1,8 @@
-"""Units of a model whose forward method does more than to apply its layers in order, found by tracing it.
+"""Find the units of a model whose `forward` does more than apply its layers in order, by tracing it.
 
-The method is followed on torch's device "meta" with `torch.fx`; layers are traced as calls, whatever they do inside. A
-unit begins with each layer, and holds what the method computes until the next one. It takes the tensors that it or a
-later unit needs, and returns those that later units need: a connection past a layer goes through the layer's unit.
+The method is traced with `torch.fx` on the "meta" device; layers are recorded as opaque calls. A unit begins with each
+layer, and includes everything that the method computes until the next layer. It takes the tensors that it or a later
+unit needs, and returns those that later units need, so a skip connection passes through the units that it skips.
 
 Source: Reed, DeVito, He, Ussery and Ansel, "torch.fx: practical program capture and transformation for deep learning in
 Python", MLSys 2022.
@@ -24,19 +24,19 @@ from quorate.tasks.units import Chain, named
 from quorate.training.gradient import describe_exception
 
 _VALUE = "value"  # of a node, on the device "meta"
-_INSTEAD = "an `nn.Sequential` of its layers, or `quorate.tasks.units.Units`, as the task's model"
+_INSTEAD = "use an `nn.Sequential` of its layers, or `quorate.tasks.units.Units`, as the task's model"
 
 
 class Untraceable(RecipeError):
-    """A forward method whose units can't be found."""
+    """Raised if a model's `forward` can't be traced into units."""
 
 
 @dataclass(frozen=True)
 class ModelGraph:
-    """The units of a model, by the name of the first layer of each, in their order.
+    """The traced units of a model in order, each named after its first layer.
 
     Args:
-        graphs: of the units; they name layers and parameters as the model does.
+        graphs: each unit's `fx` graph, which names layers and parameters as the model does.
     """
 
     graphs: Mapping[str, fx.Graph]
@@ -47,15 +47,15 @@ class ModelGraph:
         return list(self.graphs)
 
     def unit(self, model: nn.Module, name: str) -> nn.Module:
-        """Return a unit, as a module that shares the layers of a model, under the names that they have there.
+        """Return a unit as a module that shares the model's layers, under their original names.
 
         Args:
-            model: the whole one, or `part`.
+            model: the whole model, or a result of `part`.
         """
         return fx.GraphModule(model, self.graphs[name])
 
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
-        """Return the layers and parameters that some units use, under the names that they have in the model."""
+        """Return a module with just the layers and parameters that the named units use, under their original names."""
         nodes = [node for name in names for node in self.graphs[name].nodes]
         chain = named({str(node.target): model.get_submodule(str(node.target)) for node in nodes if _is_layer(node)})
         for node in nodes:
@@ -75,16 +75,16 @@ class ModelGraph:
 
 
 def trace(model: nn.Module, example: Any, trained: Collection[str]) -> ModelGraph:
-    """Find the units of a model on the device "meta".
+    """Split a model on the "meta" device into units, by tracing its `forward`.
 
-    A layer with more than half of the parameters is followed inside, if that is possible.
+    A layer with more than half of the parameters is traced internally too, if possible.
 
     Args:
-        example: inputs: a tensor, several in a tuple, or a mapping of keyword arguments.
+        example: example inputs: a tensor, a tuple of tensors, or a mapping of keyword arguments.
         trained: names of the parameters and buffers that training changes.
 
     Raises:
-        Untraceable: if what the method does depends on the data, or on whether the model is trained.
+        Untraceable: if the control flow depends on the data, or on whether the model is in training mode.
     """
     modes = [(module, module.training) for module in model.modules()]
     try:
@@ -102,33 +102,35 @@ def trace(model: nn.Module, example: Any, trained: Collection[str]) -> ModelGrap
     if not isinstance(result, fx.Node) or not isinstance(result.meta[_VALUE], Tensor):
         raise Untraceable(
             f"`{type(model).__name__}.forward` returns several values, but a model that is cut must return one tensor",
-            "a module that calls it and returns the tensor that the loss takes",
+            "wrap it in a module that returns only the tensor that the loss takes",
         )
     paths = [str(node.target) for node in found.nodes if node.op in ("call_module", "get_attr")]
     unused = [name for name in trained if not any(name == path or name.startswith(f"{path}.") for path in paths)]
     if unused:
         raise Untraceable(
-            f"`{type(model).__name__}.forward` does not use `{min(unused)}`, which so belongs to no part of the model",
+            f"`{type(model).__name__}.forward` does not use `{min(unused)}`, which therefore belongs to no part of the"
+            " model",
             "leave it out, or freeze it by `requires_grad_(False)`",
         )
     return ModelGraph(dict(_divided(found, trained)))
 
 
 def _in_both_modes(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
-    """Return the graph of a model, which is the same in training and in evaluation."""
+    """Trace a model in evaluation and in training mode, and return the graph; raise if the two differ."""
     model.eval()
     evaluated = _graph(model, example, entered)
     model.train()
     trained = _graph(model, example, entered)
     if _steps(evaluated) != _steps(trained):
         raise Untraceable(
-            f"`{type(model).__name__}.forward` does other things in training than in evaluation, so it can't be cut",
-            "layers that know the mode, such as `nn.Dropout` instead of `functional.dropout`",
+            f"`{type(model).__name__}.forward` behaves differently in training and in evaluation, so it can't be cut",
+            "use layers that handle the mode themselves, such as `nn.Dropout` instead of `functional.dropout`",
         )
     return trained
 
 
 def _graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
+    """Trace a model into an `fx` graph, descending into the `entered` layers; raise `Untraceable` on failure."""
     tracer = _Tracer(example, entered)
     try:
         graph = tracer.trace(model)
@@ -136,23 +138,23 @@ def _graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph
         raise
     except Exception as error:
         raise Untraceable(
-            f"`{type(model).__name__}.forward` can't be followed, so the model can't be cut:"
-            f" {describe_exception(error)}",
+            f"`{type(model).__name__}.forward` can't be traced, so the model can't be cut: {describe_exception(error)}",
             _INSTEAD,
         ) from error
     for node in graph.nodes:
         if node.op == "get_attr" and str(node.target).startswith("_tensor_constant"):
             raise Untraceable(
-                f"`{type(model).__name__}.forward` makes a tensor on no device of its inputs, so it can't be cut",
-                "`self.register_buffer` for a constant, or `device=x.device`",
+                f"`{type(model).__name__}.forward` creates a tensor without using its inputs' device, so it can't be"
+                " cut",
+                "use `self.register_buffer` for a constant, or pass `device=x.device`",
             )
     return graph
 
 
 class _Tracer(fx.Tracer):
-    """Records calls of layers and functions, and computes each on the device "meta" at once.
+    """An `fx` tracer that also evaluates each recorded call on the "meta" device.
 
-    So the sizes of tensors are known, and the method may ask for them.
+    Tensor sizes are therefore known, and the traced method may query them.
     """
 
     def __init__(self, example: Any, entered: Collection[str]) -> None:
@@ -190,6 +192,7 @@ class _Tracer(fx.Tracer):
 
     @torch.no_grad()
     def _value(self, node: fx.Node) -> Any:
+        """Compute a graph node's value on the "meta" device from the values of its inputs."""
         args, kwargs = fx.map_arg((node.args, node.kwargs), lambda each: each.meta[_VALUE])
         if node.op == "placeholder":
             return self._inputs[str(node.target)]
@@ -205,9 +208,8 @@ class _Tracer(fx.Tracer):
         value = obj.node.meta[_VALUE]
         if isinstance(value, Tensor):
             raise Untraceable(
-                f"`{type(self.root).__name__}.forward` decides by the values of a tensor what to do, so the model"
-                " can't be cut",
-                "a module of its own for the decision and what follows from it, which then stay in one part",
+                f"`{type(self.root).__name__}.forward` branches on the values of a tensor, so the model can't be cut",
+                "move the condition and its branches into a submodule, which then stays in one part",
             )
         return bool(value)
 
@@ -219,6 +221,7 @@ class _Tracer(fx.Tracer):
 
 
 def _attribute(model: nn.Module, path: str) -> Any:
+    """Return a model's attribute by its dotted path."""
     *inner, last = path.split(".")
     return getattr(model.get_submodule(".".join(inner)), last)
 
@@ -228,7 +231,7 @@ def _is_layer(node: fx.Node) -> bool:
 
 
 def _largest(model: nn.Module, graph: fx.Graph) -> str | None:
-    """Return the layer that has more than half of the parameters, and layers of its own."""
+    """Return the name of a custom layer with sublayers that holds over half of the parameters; None if none does."""
     total = sum(each.numel() for each in model.parameters())
     for name in {str(node.target) for node in graph.nodes if _is_layer(node)}:
         layer = model.get_submodule(name)
@@ -239,6 +242,7 @@ def _largest(model: nn.Module, graph: fx.Graph) -> str | None:
 
 
 def _steps(graph: fx.Graph) -> list[str]:
+    """Return a string for each node of a graph, so that two graphs can be compared."""
     return [f"{node.op} {node.target} {node.args} {node.kwargs}" for node in graph.nodes]
 
 
@@ -246,7 +250,7 @@ def _steps(graph: fx.Graph) -> list[str]:
 
 
 def _divided(graph: fx.Graph, trained: Collection[str]) -> Iterator[tuple[str, fx.Graph]]:
-    """Yield the name and the graph of each unit."""
+    """Split a model's graph, and yield the name and the graph of each unit."""
     nodes, copied = list(graph.nodes), {node for node in graph.nodes if _is_copied(node, trained)}
     owner, names = _owners(nodes, copied, trained)
     needed = [set[fx.Node]() for _ in names]
@@ -261,7 +265,7 @@ def _divided(graph: fx.Graph, trained: Collection[str]) -> Iterator[tuple[str, f
 
 
 def _is_copied(node: fx.Node, trained: Collection[str]) -> bool:
-    """Return whether each unit that needs a value computes it by itself: sizes, constants, and the like."""
+    """Return whether a node is recomputed by each unit that needs it, as sizes and constants are."""
     if node.op == "get_attr":
         return not _is_trained(node, trained)
     computed = node.op in ("call_function", "call_method")
@@ -269,6 +273,7 @@ def _is_copied(node: fx.Node, trained: Collection[str]) -> bool:
 
 
 def _is_trained(node: fx.Node, trained: Collection[str]) -> bool:
+    """Return whether a node's layer or attribute holds a parameter or buffer that training changes."""
     path = str(node.target)
     return any(name == path or name.startswith(f"{path}.") for name in trained)
 
@@ -276,9 +281,9 @@ def _is_trained(node: fx.Node, trained: Collection[str]) -> bool:
 def _owners(
     nodes: Sequence[fx.Node], copied: Collection[fx.Node], trained: Collection[str]
 ) -> tuple[dict[fx.Node, int], list[str]]:
-    """Return the number of the unit that each node belongs to, and the names of the units.
+    """Return the index of the unit that each node belongs to, and the names of the units.
 
-    What has parameters is in one unit, even if it is used several times, and so are results that are no tensor.
+    Units are merged so that all uses of a trained layer, and all uses of a non-tensor result, lie in one unit.
     """
     owner, layers, first = dict[fx.Node, int](), list[str](), dict[str, int]()
     joined = set[int]()  # units that belong to the one before
@@ -311,18 +316,19 @@ def _from_before(node: fx.Node, unit: int, owner: Mapping[fx.Node, int], copied:
 
 
 def _graph_of(given: Sequence[fx.Node], own: Sequence[fx.Node], passed: Sequence[fx.Node]) -> fx.Graph:
-    """Return the graph of a unit.
+    """Build the `fx` graph of one unit.
 
     Args:
-        given: the tensors that it takes.
-        own: what it computes.
-        passed: the tensors that it returns; the last unit has the result of the model.
+        given: the nodes that are the unit's inputs.
+        own: the nodes that the unit computes.
+        passed: the nodes that the unit returns; the last unit returns the model's result instead.
     """
     graph, new = fx.Graph(), dict[fx.Node, fx.Node]()
     for node in given:
         new[node] = graph.placeholder(str(node.target) if node.op == "placeholder" else node.name)
 
     def copy(node: fx.Node) -> fx.Node:
+        """Copy a node and its missing inputs into the unit's graph, once each."""
         if node not in new:
             new[node] = graph.node_copy(node, copy)
         return new[node]

@@ -1,6 +1,7 @@
-"""The size of a model's weights: counts it, and refuses a model that can't fit into memory while it is built.
+"""Count the size of a model's weights, and reject a model that can't fit into memory while it is being built.
 
-A layer registers a parameter before it initialises it, and until then the system has given it no memory.
+A layer registers a parameter before it initialises it, and until then the operating system has not committed its
+memory.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SMALLER = "write smaller sizes in [task], or use a machine with more memory"
 _COPIES = 2  # of all parameters, at least: the module's own, and the flat ones
 _UNCHECKED = 1 << 26  # bytes, which fit everywhere
 SMALL = _UNCHECKED
-"""Bytes of weights that are cheaper to build than to imitate."""
+"""The size in bytes up to which a model is cheaper to build for real than on the "meta" device."""
 _counted = threading.local()
 
 
@@ -35,8 +36,8 @@ class Weights(NamedTuple):
     """The size of a model.
 
     Args:
-        entries: The number of parameters that are trained at some time.
-        trained: Their bytes.
+        entries: The number of parameter elements that are trained at some point.
+        trained: The bytes of those parameters.
         frozen: The bytes of all other parameters, as they are stored, and of the buffers.
     """
 
@@ -51,7 +52,7 @@ def count_bytes(model: nn.Module) -> int:
 
 
 def count_weights(model: nn.Module, unfreeze: Mapping[str, int]) -> Weights:
-    """Return the size of a model; see `quorate.tasks.Task` for `unfreeze`."""
+    """Count a model's trained elements, and its trained and frozen bytes; see `quorate.tasks.Task` for `unfreeze`."""
     later = first_steps(model, unfreeze) if unfreeze else {}
     trained = [each for name, each in model.named_parameters() if each.requires_grad or name in later]
     size = sum(each.numel() * each.element_size() for each in trained)
@@ -59,9 +60,10 @@ def count_weights(model: nn.Module, unfreeze: Mapping[str, int]) -> Weights:
 
 
 def build_without_weights(task: Task) -> nn.Module | None:
-    """Return a task's model without taking the memory of its weights; None if it can't be built so.
+    """Build a task's model without allocating its weights; return None if that is not possible.
 
-    A large model is on the device "meta". A small one is real, because initialising a layer there imports the compiler.
+    A large model is built on the "meta" device. A small one is built for real, because initialising a layer on "meta"
+    imports torch's compiler.
     """
     from quorate.tasks.models.module_copies import ModuleCopies
     from quorate.tasks.models.pretrained import without_weights
@@ -83,10 +85,11 @@ def build_without_weights(task: Task) -> nn.Module | None:
 
 
 class _NotSmall(BaseException):
-    """Ends the building of a model; its own `except Exception` must not catch it."""
+    """Aborts building a model that turns out to be large; the model's own `except Exception` can't catch it."""
 
 
 def _build_small(task: Task) -> nn.Module | None:
+    """Build a task's model for real, or return None as soon as its parameters exceed `SMALL` bytes."""
     with suppress(_NotSmall, RuntimeError, MemoryError), limit_parameters():  # one layer may be too large to allocate
         _counted.found.must_be_small = True
         return task.model()
@@ -94,10 +97,10 @@ def _build_small(task: Task) -> nn.Module | None:
 
 
 def require_room(parameters: int, size: int) -> None:
-    """Refuse a number of parameters of `size` bytes together, if they can't be trained in this machine's memory.
+    """Raise an error if parameters of `size` bytes in total can't be trained in this machine's memory.
 
     Raises:
-        RecipeError: with the memory that they need.
+        RecipeError: if they don't fit; the message gives the memory that they need.
     """
     if problem := limits.describe_shortage(f"a model with {parameters:,} parameters or more", _COPIES * size):
         raise RecipeError(problem, SMALLER)
@@ -105,7 +108,7 @@ def require_room(parameters: int, size: int) -> None:
 
 @contextmanager
 def limit_parameters() -> Iterator[None]:
-    """Apply `require_room` to the parameters that this thread creates on the CPU while the context lasts."""
+    """Within the context, raise as soon as the CPU parameters that this thread creates can't fit into memory."""
     before, _counted.found = getattr(_counted, "found", None), _Count()
     try:
         yield
@@ -114,12 +117,15 @@ def limit_parameters() -> Iterator[None]:
 
 
 class _Count:
+    """Running totals of the parameters that a thread has created within `limit_parameters`."""
+
     def __init__(self) -> None:
         self.addresses, self.parameters, self.size = set[int](), 0, 0
         self.must_be_small = False
 
 
 def _count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    """Parameter registration hook: add a new CPU parameter to this thread's totals, and enforce the limits."""
     found: _Count | None = getattr(_counted, "found", None)
     if found is None or type(parameter) is not nn.Parameter or not parameter.is_cpu or parameter.is_sparse:
         return

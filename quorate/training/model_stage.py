@@ -1,8 +1,8 @@
-"""The parts of a model that one worker holds: forward and backward passes of micro-batches.
+"""The parts of a model that one worker holds, and their forward and backward passes on micro-batches.
 
-Gradients are added up where they will be used, in one flat tensor, so that a micro-batch takes no memory for them. A
-backward pass can be divided: first the derivative by the input, which another worker waits for, later the gradient of
-the parameters. Both ways, and one process that computes the whole model, give the same bits.
+Gradients are accumulated directly in one flat tensor, so a micro-batch needs no memory for them. A backward pass can be
+split: first the gradient with respect to the input, which another worker waits for, and later the gradient of the
+parameters. Split and unsplit passes, and a single process that computes the whole model, give bit-identical results.
 """
 
 from __future__ import annotations
@@ -34,21 +34,23 @@ from quorate.training.gradient import (
 from quorate.training.loss_weights import Weighting
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]
-"""A module that has parameters of its own, and where the gradient of its output enters; or a parameter of no module."""
+"""A module with its own parameters and the autograd edge of its output; or a parameter used outside any called
+module.
+"""
 
 
 class GradientSum:
-    """The gradient of a worker's parameters, (k,), which backward passes add to.
+    """The flat gradient (k,) of a worker's parameters, into which backward passes accumulate.
 
     Args:
-        layout: of the parameters.
+        layout: the layout of the worker's parameters.
     """
 
     def __init__(self, layout: Layout, like: Tensor) -> None:
         self.flat = empty_sum(like)
         self.views = layout.parameters.views(self.flat[: layout.parameters.numel])
         self.parameters = list[nn.Parameter]()
-        """Whose gradients these are, once a backward pass has begun."""
+        """The parameters that the gradient belongs to, once a backward pass has begun."""
 
 
 @dataclass(eq=False)
@@ -56,11 +58,12 @@ class ForwardPass:
     """A forward pass of a micro-batch, whose backward pass is still to come.
 
     Args:
-        output: detached; of the model's last part, the loss.
-        attached: the same with its graph; of the last part, times the micro-batch's share of the samples.
-        x: the input, if its derivative is needed.
-        calls: for a divided backward pass.
-        shared: parameters that a later part uses, too, by name; gradients from there enter here.
+        output: the detached output; for the model's last part, the loss.
+        attached: the output with its autograd graph; for the last part, times the micro-batch's fraction of the
+            samples.
+        x: the input, if its gradient is needed.
+        calls: the recorded module calls, which a split backward pass needs.
+        shared: parameters that a later part uses too, by name; that part's gradients are fed in here.
     """
 
     output: Activations
@@ -72,7 +75,7 @@ class ForwardPass:
 
 
 class UnitSource(Protocol):
-    """What builds the units of a stage: a `DividedTraining`, or one worker's share of its layers."""
+    """The interface that builds a stage's units: a `DividedTraining`, or one worker's shard of its layers."""
 
     @property
     def gradient(self) -> Gradient: ...
@@ -94,11 +97,11 @@ class UnitSource(Protocol):
 
 
 class ModelStage:
-    """Some parts of a task's model, each of consecutive units.
+    """A pipeline stage: the parts of a task's model that one worker holds, each made of consecutive units.
 
     Args:
-        parts: names of units, by the number of the part.
-        last: the number of the model's last part, which also computes the loss.
+        parts: the unit names of each part, by part index.
+        last: the index of the model's last part, which also computes the loss.
         module: the units of all parts, if they are built already.
     """
 
@@ -125,12 +128,12 @@ class ModelStage:
         self._stochastic, self._in_place = dict[int, bool](), False
 
     def initial(self) -> Tensor:
-        """Return a copy of the parameters (k,) that the module has, which are the initial ones before any training."""
+        """Return a flat copy (k,) of the module's current parameters; before training, these are the initial ones."""
         flat = [each.detach().reshape(-1).to(self.layout.dtype) for each in self._held.values()]
         return torch.cat(flat) if flat else torch.zeros(0, dtype=self.layout.dtype)
 
     def _untied(self, tied: Mapping[str, str]) -> dict[str, str]:
-        """Tie parameters within a part, and return the others that are tied, by name."""
+        """Tie the shared parameters within each part, and return those tied across parts, as alias -> original name."""
         found = dict[str, str]()
         own = dict(self.module.named_parameters(remove_duplicate=False))
         for alias, original in tied.items():
@@ -143,7 +146,7 @@ class ModelStage:
         return found
 
     def part_of(self, name: str) -> int | None:
-        """Return the part that a parameter belongs to; None if it is another worker's."""
+        """Return the index of the part that holds a parameter; None if another worker holds it."""
         unit = self._training.unit_of[name]
         return next((part for part, units in self._names.items() if unit in units), None)
 
@@ -152,7 +155,7 @@ class ModelStage:
         return self.module.get_parameter(name)
 
     def adopt(self, parameters: Tensor) -> None:
-        """Let the module use parameters (k,), which are not copied; buffers are."""
+        """Make the module's parameters views of a flat tensor (k,), and copy its buffers from that tensor."""
         if parameters is self._adopted:
             return
         for name, view in self.layout.views(parameters).items():
@@ -164,19 +167,19 @@ class ModelStage:
         self._adopted = parameters
 
     def release(self) -> None:
-        """Let go of parameters and gradients, so that their memory can be used until `adopt` or `attach`."""
+        """Drop the references to parameters and gradients, freeing their memory until `adopt` or `attach`."""
         for each in self._held.values():
             if isinstance(each, nn.Parameter):
                 each.data, each.grad = each.new_empty(0), None
         self._adopted = self._sum = None
 
     def attach(self, parameters: Tensor) -> None:
-        """Let the module use parameters (k,) again, for a backward pass; its buffers stay as they are."""
+        """Point the module's parameters at a flat tensor (k,) again, for a backward pass; buffers are unchanged."""
         for name, view in self.layout.parameters.views(parameters[: self.layout.parameters.numel]).items():
             self._held[name].data = view
 
     def buffer_changes(self, parameters: Tensor, total: GradientSum) -> None:
-        """Add to a gradient the old value minus the new one of each buffer; see `quorate.core.layout`."""
+        """Write each buffer's old value minus its new value into the flat gradient; see `quorate.core.layout`."""
         for name, before in self.layout.buffer_views(parameters).items():
             view = self.layout.buffer_views(total.flat)[name]
             view.copy_(before - self._held[name].to(before.dtype))
@@ -194,14 +197,14 @@ class ModelStage:
         divided: bool = False,
         shared: Sequence[str] = (),
     ) -> ForwardPass:
-        """Apply a part to a micro-batch.
+        """Run one part's forward pass on a micro-batch; the last part also computes the loss.
 
         Args:
-            x: the output of the part before, or the inputs of the samples.
+            x: the output of the previous part, or the micro-batch's inputs.
             y: the targets, for the last part.
-            share: of the batch's samples that are in this micro-batch.
+            share: the fraction of the batch's samples that are in this micro-batch.
             batch: the micro-batch, for its random stream.
-            divided: the derivative by the input is computed before the gradient of the parameters.
+            divided: whether the backward pass will be split into input gradient and weight gradient.
             shared: names of parameters that a later part uses, too.
 
         Raises:
@@ -244,7 +247,7 @@ class ModelStage:
         return loss
 
     def _applied(self, part: int, x: Any, batch: Batch) -> Any:
-        """Apply the units of a part; random numbers don't depend on how the model is cut."""
+        """Run a part's units in order; their random numbers don't depend on how the model is split."""
         for number, unit in enumerate(self._units[part]):
             first = number == 0 and part > 0
             if first and self._in_place:
@@ -262,7 +265,7 @@ class ModelStage:
         return x
 
     def _seeded(self, unit: nn.Module, x: Any, batch: Batch) -> Any:
-        """Apply a unit that may draw random numbers, and find out whether it does."""
+        """Run a unit with its own random seed, and record whether it draws random numbers."""
         stream = (*batch.stream, self._unit_names[id(unit)])
         with seeded(batch._replace(stream=stream).seed, self._training.device) as drawn:
             try:
@@ -282,10 +285,10 @@ class ModelStage:
         total: GradientSum,
         of_later: Mapping[str, Tensor] | None = None,
     ) -> Activations | None:
-        """Add the gradient of a micro-batch, and return the derivative by its input, if there is one.
+        """Accumulate a micro-batch's gradient into `total`, and return the gradient of its input, if there is one.
 
         Args:
-            derivative: of the loss by the output; None for the last part.
+            derivative: the gradient of the loss with respect to the output; None for the last part.
             of_later: gradients of shared parameters from the later parts that use them, by name.
         """
         self._collect(total)
@@ -297,7 +300,7 @@ class ModelStage:
         return None if done.x is None else done.x.grad
 
     def input_gradient(self, done: ForwardPass, derivative: Activations | None) -> Activations | None:
-        """Return the derivative by the input only; `weight_gradient` does the rest."""
+        """Run the first half of a split backward pass, and return the input's gradient; see `weight_gradient`."""
         several = done.x if isinstance(done.x, tuple) else () if done.x is None else (done.x,)
         entered = [x for x in several if x.requires_grad]
         outputs, given = _pairs(done.attached, derivative)
@@ -314,7 +317,7 @@ class ModelStage:
     def weight_gradient(
         self, done: ForwardPass, total: GradientSum, of_later: Mapping[str, Tensor] | None = None
     ) -> None:
-        """Add the gradient of a micro-batch whose derivative by the input is known; see `backward`."""
+        """Run the second half of a split backward pass: accumulate the parameters' gradients after `input_gradient`."""
         self._collect(total)
         self._add_gradients(done, list(total.parameters), of_later or {})
         done.calls = done.derivatives = ()
@@ -322,7 +325,7 @@ class ModelStage:
     def _add_gradients(
         self, done: ForwardPass, wanted: Sequence[nn.Parameter], of_later: Mapping[str, Tensor] | None = None
     ) -> None:
-        """Compute the gradients of some parameters from the derivatives by the outputs of their modules."""
+        """Accumulate the gradients of the `wanted` parameters from the saved gradients of their modules' outputs."""
         if not wanted:
             return
         later, chosen = dict(of_later or {}), {id(each) for each in wanted}
@@ -336,18 +339,18 @@ class ModelStage:
             torch.autograd.backward(outputs, given, retain_graph=True, inputs=own)
 
     def untrained(self) -> dict[str, Tensor]:
-        """Return what the state dict of these units holds besides trained parameters, by name."""
+        """Return the state dict entries of these units that are not trained parameters, by name."""
         trained = {name.removeprefix("model.") for name, _, _ in self.layout.places} | self.aliases.keys()
         return {name: each.detach().clone() for name, each in self.module.state_dict().items() if name not in trained}
 
     def taken(self, alias: str) -> Tensor:
-        """Return the gradient of an alias since the last call, as a tensor of its own."""
+        """Return and clear the accumulated gradient of a parameter that is tied to one in an earlier part."""
         parameter = self.parameter(alias)
         found, parameter.grad = parameter.grad, None
         return empty_sum(parameter) if found is None else found
 
     def _collect(self, total: GradientSum) -> None:
-        """Let backward passes add to a sum."""
+        """Point each parameter's `grad` at its view of `total`, so that backward passes accumulate there."""
         if self._sum is not total:
             held = {name: self._held[name] for name in total.views}
             for name, view in total.views.items():
@@ -356,29 +359,30 @@ class ModelStage:
             self._sum = total
 
     def end_sum(self) -> None:
-        """Let go of the gradient that backward passes have added to, so that its memory is free for the next one."""
+        """Drop the references to the accumulated gradient, so that its memory is free for the next one."""
         if self._sum is not None:
             for each in self._sum.parameters:
                 each.grad = None
             self._sum = None
 
     def _hook(self) -> None:
-        """Note the calls of modules in forward passes whose backward pass is divided."""
+        """Install forward hooks that record module calls, which a split backward pass needs."""
         self._hooked = True
         for module in self.module.modules():
             module.register_forward_hook(self._called)
 
     def _called(self, module: nn.Module, args: Any, output: Any) -> None:
+        """Forward hook: record a module with the autograd edges of its outputs."""
         if self._calls is not None:
             for each in output if isinstance(output, tuple) else (output,):
                 if isinstance(each, Tensor) and each.requires_grad:
                     self._calls.append((module, get_gradient_edge(each)))
 
     def _with_parameters(self, part: int, calls: Sequence[Call]) -> list[Call]:
-        """Return the calls of the modules that have parameters.
+        """Select the recorded calls of the modules that own parameters.
 
-        A module may use the parameters of an inner one without a call of it, as `nn.MultiheadAttention` does. Those
-        that a model's own method uses stand for themselves.
+        A module may use a submodule's parameters without calling it, as `nn.MultiheadAttention` does. Parameters that
+        the model's own `forward` uses directly each get an entry of their own.
         """
         if part not in self._known:
             self._known.add(part)
@@ -392,6 +396,7 @@ class ModelStage:
         return used + [(each, get_gradient_edge(each)) for each in self._alone.get(part, ())]
 
     def _find_owners(self, module: nn.Module, owner: nn.Module, called: Collection[int]) -> None:
+        """Assign each parameter in a module tree to the nearest enclosing module that is actually called."""
         owner = module if id(module) in called else owner
         self._owned.setdefault(id(owner), []).extend(module.parameters(recurse=False))
         for child in module.children():
@@ -399,7 +404,7 @@ class ModelStage:
 
     @torch.no_grad()
     def outputs(self, part: int, parameters: Tensor, x: Any) -> Activations:
-        """Apply a part for an evaluation.
+        """Run one part's forward pass in evaluation mode, and return its output.
 
         Raises:
             TaskError: if the model raises an exception.
@@ -421,12 +426,12 @@ class ModelStage:
 
 
 def _entering(x: Tensor) -> Tensor:
-    """Return the input of a part as a leaf of its graph."""
+    """Detach a part's input, and make it require a gradient if it is floating-point."""
     return x.detach().requires_grad_(x.is_floating_point())
 
 
 def _pairs(attached: Activations, derivative: Activations | None) -> tuple[list[Tensor], list[Tensor | None]]:
-    """Return the outputs that have a graph, and the derivative by each."""
+    """Return the outputs that require a gradient, and the incoming gradient for each."""
     if not isinstance(attached, tuple) or not isinstance(derivative, tuple):
         assert isinstance(attached, Tensor)
         assert not isinstance(derivative, tuple)

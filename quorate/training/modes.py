@@ -1,4 +1,4 @@
-"""Notices a model that is trained in evaluation mode, where a plain loop would have called `model.train()`."""
+"""Detect a model that is trained in evaluation mode, where a plain loop would have called `model.train()`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from quorate.tasks import Task
 
 
 def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
-    """Return the task, with a note if a part of its model is trained without its dropout or batch statistics.
+    """Return the task, with a note added if part of its model trains in evaluation mode, without dropout or batch
+    stats.
 
-    Modules keep the mode in which they were made, since their owner may want a frozen part in evaluation mode. But
+    Modules keep the mode in which they were created, since the user may want a frozen part in evaluation mode. But
     `from_pretrained` of transformers returns a whole model in that mode.
     """
     name = next((name for name, module in model.named_modules() if _is_trained_in_evaluation_mode(module)), None)

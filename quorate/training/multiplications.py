@@ -1,4 +1,4 @@
-"""The size of a computation: how many multiplications by parameters a module takes."""
+"""Estimate a module's compute cost as its number of multiplications by parameters."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ _CHANNELS_SECOND = (nn.modules.conv._ConvNd, nn.modules.batchnorm._BatchNorm, nn
 
 @torch.no_grad()
 def multiplications(module: nn.Module, x: Any) -> tuple[Any, float]:
-    """Return a module's output, and the number of multiplications by parameters that it takes.
+    """Run a module, and return its output and the number of multiplications by parameters that it performs.
 
     Args:
-        x: its input, which may be on torch's device "meta".
+        x: the module's input, which may be on the "meta" device.
     """
     count = 0.0
 
     def add(inner: nn.Module, args: Any, output: Any) -> None:
+        """Forward hook: add one layer's multiplications to the count."""
         nonlocal count
         first = output[0] if isinstance(output, tuple) else output
         if isinstance(first, Tensor) and first.dim() > 1 and not isinstance(inner, _LOOKUPS):

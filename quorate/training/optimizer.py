@@ -26,7 +26,7 @@ _ELEMENTWISE = frozenset(
 )  # the update of a coordinate depends on no other: all parameters, of all workers, may be updated as one tensor
 _ADAPTIVE = frozenset(["adam", "adamw", "nadam", "radam", "rmsprop", "adagrad", "adamax"])
 _PIECE = 1 << 20
-"""Entries that are updated at once, of which an optimizer makes temporary copies; they fit into a processor's cache."""
+"""Elements per chunk of an update; the optimizer's temporary copies of a chunk fit into the CPU cache."""
 _NEW = "new"
 _UNSUPPORTED = {"lbfgs": "needs the loss more than once per step", "sparseadam": "needs sparse gradients"}
 
@@ -56,10 +56,10 @@ def known_optimizers() -> Mapping[str, type[torch.optim.Optimizer]]:
 
 
 def uncompiled(optimizer: type[torch.optim.Optimizer]) -> Callable[..., torch.optim.Optimizer]:
-    """Return an optimizer without the wrappers by which torch excludes it from compilation.
+    """Return a subclass of an optimizer without the wrappers by which torch excludes it from compilation.
 
-    They import torch's compiler at the first step, which takes two seconds and 80 MB (`torch/optim/optimizer.py`,
-    `_use_grad_for_differentiable`; `torch/_compile.py`). The arithmetic is the same.
+    The wrappers import torch's compiler at the first step, which takes two seconds and 80 MB
+    (`torch/optim/optimizer.py`, `_use_grad_for_differentiable`; `torch/_compile.py`). The arithmetic is the same.
     """
     if optimizer in _UNCOMPILED:
         return _UNCOMPILED[optimizer]
@@ -78,10 +78,10 @@ class Optimizer:
     """An optimizer with its settings.
 
     Args:
-        name: of a class of torch.optim or a file of `quorate.training.optimizers`; case does not matter.
-        settings: its keyword arguments, e.g. {"lr": 0.1, "momentum": 0.9}.
-        clip_norm: largest norm of a gradient, to which longer ones are scaled; None: no limit. A program that averages
-            gradients clips their average, as one process would.
+        name: name of a class of torch.optim, or of a file in `quorate.training.optimizers`; case-insensitive.
+        settings: the optimizer's keyword arguments, e.g. {"lr": 0.1, "momentum": 0.9}.
+        clip_norm: the norm to which larger gradients are clipped; None: no clipping. A program that averages gradients
+            clips their average, as a single process would.
 
     Raises:
         RecipeError: if there is no such optimizer, or torch refuses the settings.
@@ -114,7 +114,9 @@ class Optimizer:
             raise RecipeError(f"optimizer `{self.name}` refuses its settings: {error}") from error
 
     def _known_valid(self) -> bool:
-        """Return whether torch accepts the settings without a trial step, which would load its compiler (80 MB)."""
+        """Return whether the settings are known to be valid without a trial step, which loads torch's compiler (80
+        MB).
+        """
         numbers = all(isinstance(value, int | float) and value >= 0 for value in self.settings.values())
         return numbers and self.plain is not None
 
@@ -125,12 +127,12 @@ class Optimizer:
 
     @property
     def adaptive(self) -> bool:
-        """Whether a step is divided by the size of past gradients, noise included."""
+        """Whether the optimizer divides its step by the magnitude of past gradients, noise included, as Adam does."""
         return self.name.lower() in _ADAPTIVE
 
     @cached_property
     def without_clipping(self) -> Optimizer:
-        """The same optimizer without `clip_norm`, for gradients of which no worker has all entries."""
+        """The same optimizer without `clip_norm`, for sharded gradients that no worker holds in full."""
         return self if self.clip_norm is None else replace(self, clip_norm=None)
 
     @cached_property
@@ -149,7 +151,7 @@ class Optimizer:
         return float(lr), float(decay)
 
     def build(self, parameters: list[nn.Parameter] | list[tuple[str, nn.Parameter]]) -> torch.optim.Optimizer:
-        """Return a torch optimizer of some parameters, with or without their names."""
+        """Create the torch optimizer for a list of parameters, or of (name, parameter) pairs."""
         settings: dict[str, Any] = {
             key: tuple(value) if isinstance(value, list) else value for key, value in self.settings.items()
         }
@@ -172,7 +174,7 @@ class Optimizer:
         """Raise a RecipeError if the optimizer can't be made for a model; the settings are checked already."""
 
     def update(self, layout: Layout) -> Update:
-        """Return the optimizer's step for parameters of a layout."""
+        """Return the `Update` that applies this optimizer to flat parameters with the given layout."""
         return Update(self, layout)
 
 
@@ -198,7 +200,7 @@ class Update:
         return self._by_frozen[layout.frozen]
 
     def scheduled(self, state: Tree, step: int) -> Tree:
-        """Return a state with which the optimizer's own scheduler, if it has one, is at a step, counted from 0."""
+        """Return the state with the optimizer's own LR scheduler, if any, set to a step (counted from 0)."""
         return state
 
     @cached_property
@@ -211,7 +213,7 @@ class Update:
         A parameter without a gradient keeps its value and its state; see `quorate.core.missing_gradients`.
 
         Args:
-            factor: of the learning rate.
+            factor: the factor by which the learning rate is multiplied.
 
         Raises:
             RecipeError: if layers are unfrozen at some step, but the program does not state its step.
@@ -229,18 +231,20 @@ class Update:
 
     @cached_property
     def _of_parameters(self) -> Update:
+        """The same update for the parameters only, without the buffers."""
         return replace(self, layout=self.layout.parameters)
 
     def skips_some(self, gradient: Tensor) -> bool:
-        """Return whether it matters to a step that a parameter has no gradient in (d,), or in a row of (n, d)."""
+        """Return whether the step must skip a parameter whose gradient is missing in (d,), or in a row of (n, d)."""
         return bool(self._missing(gradient))
 
     def _missing(self, gradient: Tensor) -> frozenset[str]:
-        """Return the names of the parameters without a gradient; none if a gradient of 0 has the same effect."""
+        """Return the names of the parameters without a gradient; empty if a zero gradient has the same effect."""
         plain = self.optimizer.plain
         return frozenset() if plain is not None and not plain[1] else find_missing(self.layout, gradient)
 
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+        """Step all parameters (without buffers) by the cheapest exact method: plain SGD, flat, or tensor by tensor."""
         plain, missing = self.optimizer.plain, self._missing(gradient)
         if plain is not None and not state and not self.layout.first_steps:
             lr, decay = plain
@@ -273,7 +277,7 @@ class Update:
     def _clip_and_step_each(
         self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factor: float
     ) -> dict[str, Tree]:
-        """Do what `_step` does, with a clipped copy of only one parameter's gradient at a time."""
+        """Clip by the global norm and step one parameter at a time, so that only one gradient is copied at once."""
         assert self.optimizer.clip_norm is not None
         norm, after = nn.utils.get_total_norm([gradients[name] for name in views]), dict[str, Tree]()
         unclipped = Update(self.optimizer.without_clipping, self.layout)
@@ -287,16 +291,17 @@ class Update:
     def _step_in_pieces(
         self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: Collection[str]
     ) -> Tree:
-        """Step with some entries after the others, so that temporary tensors are small, and parameters can be skipped.
+        """Step chunk by chunk, so that temporary tensors stay small and parameters without a gradient can be skipped.
 
-        The state has tensors (d,), such as moments, and scalars, such as the number of steps. A parameter that has ever
-        been skipped has scalars of its own, in a branch; the branch holds `_NEW` until its first step.
+        The state has tensors (d,), such as moments, and scalars, such as the step count. A parameter that has ever been
+        skipped has its own scalars in a branch, which holds `_NEW` until the parameter's first step.
         """
         tensors = {key: value for key, value in state.items() if isinstance(value, Tensor)}
         vectors = {key: value for key, value in tensors.items() if value.shape == parameters.shape}
         common = {key: value for key, value in tensors.items() if key not in vectors}
 
         def step(entries: slice, scalars: Tree) -> dict[str, Tensor]:
+            """Update a slice of the flat parameters in chunks, and return the new scalar state."""
             after = dict[str, Tensor]()
             for first in range(entries.start, entries.stop, _PIECE):
                 place, before = slice(first, min(first + _PIECE, entries.stop)), dict[str, Tensor]()
@@ -331,6 +336,7 @@ class Update:
         state: Mapping[str, Tree],
         factor: float,
     ) -> dict[str, Tree]:
+        """Run one step of a temporary torch optimizer on named parameter views, and return each one's new state."""
         named = {name: nn.Parameter(view) for name, view in views.items()}
         step = self.optimizer.build(list(named.items()))
         if factor != 1:
@@ -352,7 +358,7 @@ class Update:
         return after
 
     def _clip(self, parameters: Collection[nn.Parameter]) -> None:
-        """Scale the gradients in place, if their common norm exceeds the limit."""
+        """Clip the gradients in place by their global norm, if `clip_norm` is set."""
         if self.optimizer.clip_norm is not None:
             nn.utils.clip_grad_norm_(parameters, self.optimizer.clip_norm)
 

@@ -41,7 +41,7 @@ _NO_LOSS = "the training function returns no loss, so the run records a training
 
 @dataclass(frozen=True)
 class NoOptimizer(Optimizer):
-    """Stands in for the optimizer of a recipe that leaves the training to the task's code, and refuses any step."""
+    """A placeholder optimizer for recipes in which the task's own code trains the model; any step raises an error."""
 
     name: str = "the task's own"
 
@@ -56,7 +56,9 @@ class NoOptimizer(Optimizer):
 
 
 def refuse_steps(subject: str = "this") -> NoReturn:
-    """Raise the RecipeError of something that needs Quorate's own local steps."""
+    """Raise a `RecipeError`: the feature needs local steps computed by Quorate, but the user's code trains the
+    model.
+    """
     raise RecipeError(
         f"{subject} needs local steps that Quorate computes, but the task's own code trains the model",
         "use a `Task` with a loss, and an [optimizer] in the recipe",
@@ -64,7 +66,7 @@ def refuse_steps(subject: str = "this") -> NoReturn:
 
 
 def list_averaged(model: nn.Module, task: Task) -> set[str]:
-    """Return the names, as in a layout, of running statistics and of the tensors that match a task's `averaged`.
+    """Return the layout names of the running statistics, and of the tensors that match a task's `averaged` patterns.
 
     Raises:
         RecipeError: If a pattern matches nothing.
@@ -85,7 +87,7 @@ class OwnCodeRunner:
     """Calls the functions of a task that is trained by the user's code.
 
     Args:
-        gradient: The holder of the model, which is only copied, and of the training data.
+        gradient: The object that holds the training data and the model, which is only ever copied.
         rand: The run's random stream.
     """
 
@@ -97,7 +99,7 @@ class OwnCodeRunner:
     def fit(
         self, start: Tensor, positions: Tensor, state: Tree, client: int, round: int, seed: int
     ) -> tuple[Tensor, float, Tree]:
-        """Train from parameters (d,) on the training samples at some positions (n,).
+        """Run the user's training function from parameters (d,), on the training samples at `positions` (n,).
 
         Returns:
             The trained parameters (d,), the loss, and the client's new state.
@@ -122,10 +124,10 @@ class OwnCodeRunner:
         return parameters, loss, pack_state(kept)
 
     def evaluate(self, parameters: Tensor, data: Data, positions: Tensor | None = None) -> dict[str, float]:
-        """Return what the user's `evaluate` measures of parameters (d,); its `loss` is called `test_loss`.
+        """Run the user's `evaluate` on parameters (d,) and return its metrics, with `loss` renamed to `test_loss`.
 
         Args:
-            positions: (n,), the samples to use; None for all.
+            positions: indices (n,) of the samples to use; None for all.
 
         Raises:
             TaskError: If there is no such function, it fails, or it returns anything but numbers.
@@ -150,6 +152,7 @@ class OwnCodeRunner:
         return values
 
     def _copy_model(self, parameters: Tensor) -> nn.Module:
+        """Return a deep copy of the model with the given flat parameters."""
         self._gradient.adopt(parameters[:])  # a new view, since the module may hold other parameters by now
         self._gradient.objective.resume_training()
         model = self._gradient.objective.model
@@ -164,6 +167,7 @@ class OwnCodeRunner:
             ) from error
 
     def _read_loss(self, returned: Any, model: nn.Module) -> float:
+        """Extract the loss from the training function's return value; warn and use 0 if there is none."""
         if isinstance(returned, Mapping):
             returned = returned.get("loss", returned.get("train_loss"))
         if returned is None or returned is model:
@@ -176,7 +180,9 @@ class OwnCodeRunner:
         return loss
 
     def _read_parameters(self, model: nn.Module) -> Tensor:
-        """Return the parameters (d,) of a trained copy by name: the user's code may have moved or replaced them."""
+        """Validate a trained model copy, and flatten its parameters (d,) by name, as user code may have replaced
+        them.
+        """
         layout, original = self._gradient.layout, self._gradient.objective.model
         before, after = _name_tensors(original), _name_tensors(model)
         sent = [name.removeprefix(_PREFIX) for name, _, _ in layout.places]
@@ -210,7 +216,7 @@ class OwnCodeRunner:
 
 @contextmanager
 def _calling(failure: str, seed: int) -> Iterator[None]:
-    """Seed the generators for the user's code, restore the process's settings afterwards, and report exceptions."""
+    """Wrap a call of user code: seed the generators, restore torch's settings, and turn exceptions into `TaskError`."""
     settings: list[tuple[Callable[[Any], None], Any]] = [
         (torch.set_default_dtype, torch.get_default_dtype()),
         (torch.set_num_threads, torch.get_num_threads()),
@@ -230,10 +236,12 @@ def _calling(failure: str, seed: int) -> Iterator[None]:
 
 
 def _name_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's buffers and parameters by name."""
     return {**dict(model.named_buffers()), **dict(model.named_parameters())}
 
 
 def _read_number(value: Any, subject: str) -> float:
+    """Convert a number or a one-element tensor to a float; raise a `TaskError` for anything else."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return float(value.detach())
     if not isinstance(value, Real):
@@ -242,6 +250,7 @@ def _read_number(value: Any, subject: str) -> float:
 
 
 def _refuse_structure(change: str) -> NoReturn:
+    """Raise the error for a training function that has added, removed or reshaped a tensor of the model."""
     raise TaskError(
         f"the training function {change}, but the server and all clients need the same tensors",
         "build all layers and adapters where the model is made",

@@ -1,4 +1,4 @@
-"""A user's own function that makes an optimizer, with parameter groups and a schedule, as a pure function.
+"""Wrap a user's optimizer factory, which may set up parameter groups and a scheduler, as a pure function.
 
 def make_optimizer(model):  # settings of the recipe's [optimizer] may follow
     groups = [{"params": model.head.parameters(), "lr": 0.1}, {"params": model.body.parameters(), "lr": 0.01}]
@@ -29,21 +29,21 @@ from quorate.tasks.models.module_copies import copy_module
 from quorate.training.optimizer import Optimizer, Update, state_key
 
 _STEPS = "steps"
-"""Where the state holds the number of steps, which the schedule depends on."""
+"""The state key of the step count, which the schedule depends on."""
 _GROUPS = "groups"
-"""Where the state holds what the optimizer itself writes to its `param_groups`, such as an adapted learning rate."""
+"""The state key of the values that the optimizer itself writes to `param_groups`, such as an adapted learning rate."""
 _NUMBERS: dict[type, torch.dtype] = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
 @dataclass(frozen=True)
 class OwnOptimizer(Optimizer):
-    """An optimizer that a function of the user's makes.
+    """An optimizer that is built by a user's function.
 
     Args:
-        name: of the function.
+        name: the name of the function.
         make: (model, **settings) -> optimizer, or (optimizer, scheduler). If its first argument is called `params` or
             `parameters`, or if it can't take a model, it gets the model's parameters.
-        scheduler_interval: steps of the optimizer for each of the scheduler; 1, or the steps of an epoch.
+        scheduler_interval: optimizer steps per scheduler step: 1, or the number of steps in an epoch.
     """
 
     make: Callable[..., Any] = torch.optim.SGD
@@ -57,23 +57,25 @@ class OwnOptimizer(Optimizer):
 
     @property
     def label(self) -> str:
-        """The name in messages: for an object that was given in Python, its own and not the generated one."""
+        """The name for messages; for an object passed in Python, its own name rather than the generated one."""
         is_generated = re.search(r":optimizer_\d{12}$", self.name)
         return str(getattr(self.make, "__name__", self.name)) if is_generated else self.name
 
     @property
     def elementwise(self) -> bool:
-        """False: groups of parameters may have settings of their own."""
+        """Always False, since parameter groups may have different settings."""
         return False
 
     @cached_property
     def plain(self) -> None:
-        """None: not known."""
+        """Always None, since a user's optimizer is not known to be plain SGD."""
         return None
 
     @property
     def lr(self) -> float:
-        """The learning rate of the first group; before any `update`, that for a model of one linear layer."""
+        """The first group's learning rate; before the first `update`, it is read from an optimizer for a dummy linear
+        layer.
+        """
         if self._updates:
             return self._updates[0].first_lr
         return float(self.made_for(nn.Linear(1, 1))[0].param_groups[0]["lr"])
@@ -96,15 +98,17 @@ class OwnOptimizer(Optimizer):
 
     @cached_property
     def _updates(self) -> list[OwnUpdate]:
-        """The last update, if any: clients ask for it in each round, and it knows the schedule so far."""
+        """A cache of the last `OwnUpdate`, if any: clients request it in each round, and it holds the schedule so
+        far.
+        """
         return []
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the update, whose scheduler may hold a lambda."""
+        """Pickle without the cached update, whose scheduler may hold a lambda."""
         return {key: value for key, value in vars(self).items() if key != "_updates"}
 
     def made_for(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
-        """Return the optimizer and its scheduler, or None, for a model.
+        """Call the user's function for a model, and return the optimizer and its scheduler (or None).
 
         Raises:
             RecipeError: if the function fails, or returns something else.
@@ -137,7 +141,9 @@ class OwnOptimizer(Optimizer):
         return optimizer, scheduler
 
     def _call(self, model: nn.Module, *, takes_parameters: bool) -> Any:
-        """Call the function with the model; with its parameters if it takes those, as `lambda p: SGD(p)` does."""
+        """Call the user's function with the model, or with its parameters if it expects those, like `lambda p:
+        SGD(p)`.
+        """
         if takes_parameters:
             return self.make(list(model.parameters()), **self.settings)
         try:
@@ -148,7 +154,7 @@ class OwnOptimizer(Optimizer):
             raise
 
     def _check_scheduler(self, scheduler: Any) -> None:
-        """Refuse a scheduler that `scheduler.step()` does not advance."""
+        """Reject a scheduler whose `step()` is missing or needs an argument."""
         if not callable(getattr(scheduler, "step", None)):
             raise RecipeError(
                 f"`{self.label}` must return (optimizer, scheduler); got a {type(scheduler).__name__} as the scheduler",
@@ -158,7 +164,7 @@ class OwnOptimizer(Optimizer):
             inspect.signature(scheduler.step).bind()
         except TypeError as error:
             raise RecipeError(
-                f"the scheduler of `{self.label}` depends on a measure, and not on the step only:"
+                f"the scheduler of `{self.label}` depends on a metric, and not on the step only:"
                 f" `{type(scheduler).__name__}.step` needs an argument",
                 "e.g. torch.optim.lr_scheduler.CosineAnnealingLR",
             ) from error
@@ -166,12 +172,13 @@ class OwnOptimizer(Optimizer):
 
 @dataclass(frozen=True)
 class OwnUpdate(Update):
-    """One step of a user's own optimizer, which has parameters of its own: they borrow the memory of the given ones."""
+    """One step of a user's optimizer, whose own parameter objects are made views of the given flat parameters."""
 
     optimizer: OwnOptimizer
 
     @cached_property
     def _made(self) -> tuple[dict[str, nn.Parameter], torch.optim.Optimizer, Any]:
+        """The parameters by name, the optimizer and the scheduler, built once for a copy of the model."""
         assert self.layout.module is not None
         module = copy_module(self.layout.module)
         for name, parameter in module.named_parameters():
@@ -197,11 +204,13 @@ class OwnUpdate(Update):
 
     @cached_property
     def _schedule(self) -> list[list[dict[str, Any]]]:
-        """The settings of all groups, by the number of the scheduler's steps."""
+        """The settings of all parameter groups after each scheduler step so far."""
         return [_settings(self._made[1])]
 
     def settings_at(self, steps: int) -> list[dict[str, Any]]:
-        """Return the settings of all groups after a number of the optimizer's steps."""
+        """Return the settings of all parameter groups after `steps` optimizer steps, advancing the scheduler if
+        needed.
+        """
         _, optimizer, scheduler = self._made
         number = steps // self.optimizer.scheduler_interval if scheduler is not None else 0
         schedule = self._schedule
@@ -232,7 +241,7 @@ class OwnUpdate(Update):
         return float(self.settings_at(0)[0]["lr"])
 
     def scheduled(self, state: Tree, step: int) -> Tree:
-        """Return a state with which the scheduler is at a step, counted from 0."""
+        """Return the state with the scheduler set to a step, counted from 0."""
         return state if _steps_of(state) == step else {**state, _STEPS: torch.tensor(step)}
 
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
@@ -258,7 +267,7 @@ class OwnUpdate(Update):
         except Exception as error:
             raise RecipeError(
                 f"a step of optimizer `{self.optimizer.label}` failed: {short(error)}",
-                "an optimizer that takes dense gradients and needs no closure, e.g. torch.optim.Adam",
+                "use an optimizer that takes dense gradients and needs no closure, e.g. torch.optim.Adam",
             ) from error
         for (name, parameter), place in zip(named.items(), places, strict=True):
             if parameter.data_ptr() != place:  # by `parameter.data = ...`
@@ -279,6 +288,7 @@ class OwnUpdate(Update):
         return {parameter: dict(held) for parameter, held in self._made[1].state.items() if held}
 
     def _load(self, parameters: Tensor, state: Tree) -> None:
+        """Point the optimizer's parameters at the flat tensor, and load its per-parameter state from a tree."""
         named, optimizer, _ = self._made
         views, first = self.layout.views(parameters), self._first_state
         optimizer.state.clear()
@@ -288,11 +298,11 @@ class OwnUpdate(Update):
                 optimizer.state[parameter] = held
 
     def _saved(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:
-        """Return the state after a step.
+        """Return the optimizer's state after a step as a tree, including the group settings that it has changed.
 
         Args:
             before: the groups' settings before the step.
-            learnt: those that the optimizer has changed in earlier steps.
+            learnt: the group settings that the optimizer has changed in earlier steps.
         """
         named, optimizer, _ = self._made
         after: dict[str, Tensor | Tree] = {_STEPS: torch.tensor(steps)}
@@ -307,7 +317,7 @@ class OwnUpdate(Update):
         return after | {_GROUPS: groups} if groups else after
 
     def _to_tensors(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Return an optimizer's state as tensors; the key of a number gets its type, as in "step:int"."""
+        """Convert an optimizer's state to tensors; a Python number's type is appended to its key, as in "step:int"."""
         found = dict[str, Tensor]()
         for key, value in state.items():
             if isinstance(value, Tensor):
@@ -317,13 +327,13 @@ class OwnUpdate(Update):
             elif value is not None:
                 raise RecipeError(
                     f"optimizer `{self.optimizer.label}` has state `{key}` that is not a tensor or a number",
-                    "an optimizer of torch.optim",
+                    "use an optimizer of torch.optim",
                 )
         return found
 
 
 def _from_tensors(state: Tree) -> dict[str, Any]:
-    """Invert `OwnUpdate._to_tensors`."""
+    """Restore an optimizer's state from tensors, converting keys such as "step:int" back to Python numbers."""
     return {key.partition(":")[0]: value.item() if ":" in key else value for key, value in leaves(state)}
 
 
@@ -332,6 +342,7 @@ def _steps_of(state: Tree) -> int:
 
 
 def _differs(new: Any, old: Any) -> bool:
+    """Return whether two settings differ; either may be a tensor."""
     if isinstance(new, Tensor) or isinstance(old, Tensor):
         return not (isinstance(new, Tensor) and isinstance(old, Tensor) and torch.equal(new, old))
     return new is not old and bool(new != old)
@@ -342,6 +353,7 @@ def _settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
 
 
 def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]) -> None:
+    """Replace the settings of each of an optimizer's parameter groups, keeping its parameters."""
     for group, each in zip(optimizer.param_groups, settings, strict=True):
         parameters = group["params"]
         group.clear()
@@ -349,5 +361,5 @@ def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]
 
 
 def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a group; schedulers change a learning rate that is a tensor in place."""
+    """Copy a parameter group's settings without `params`; tensors are cloned, as schedulers modify them in place."""
     return {key: each.clone() if isinstance(each, Tensor) else each for key, each in group.items() if key != "params"}

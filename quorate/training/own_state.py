@@ -18,7 +18,7 @@ _STRUCTURE = "structure"  # JSON, in which each container and tensor is a pair o
 
 
 def pack_state(state: Mapping[Any, Any]) -> Tree:
-    """Return a state as a tree, with copies of its tensors.
+    """Serialize a user's state dict as a tree of tensors: its structure as JSON, plus copies of its tensors.
 
     Raises:
         TaskError: If it holds an object that only pickle could store.
@@ -26,6 +26,7 @@ def pack_state(state: Mapping[Any, Any]) -> Tree:
     tensors = dict[str, Tensor]()
 
     def pack(value: Any, place: str) -> Any:
+        """Encode a value as JSON, moving its tensors into `tensors`; `place` names the value in errors."""
         value = value.item() if isinstance(value, np.generic) else value
         if value is None or isinstance(value, bool | int | float | str):
             return value
@@ -54,6 +55,7 @@ def unpack_state(tree: Tree) -> dict[Any, Any]:
     """Invert `pack_state`; the tensors are copies, so that a round can be repeated from the same tree."""
 
     def unpack(value: Any) -> Any:
+        """Decode one JSON-encoded value, restoring its containers and tensors."""
         if not isinstance(value, list):
             return value
         kind, content = value

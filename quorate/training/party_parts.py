@@ -18,18 +18,20 @@ from quorate.training.training import Training
 
 
 class PartyParts(dict[str, ModelPart]):
-    """The parts of a model by name, in the order of its parameters: those of the parties, and `top`.
+    """The parts of a model by name, in parameter order: each party's layers, then `top`.
 
-    A party that has the labels only has no part.
+    A party that holds only the labels has no part.
     """
 
     def joined(self, known: Mapping[str, Tensor]) -> Tensor:
-        """Return the parameters of the whole model (d,), NaN for the parts that are not known."""
+        """Concatenate the parts' parameters into those of the whole model (d,), with NaN for parts that are not
+        given.
+        """
         return torch.cat([known.get(name, torch.full_like(part.initial, nan)) for name, part in self.items()])
 
 
 def completed(parameters: Iterable[Tensor]) -> Tensor:
-    """Return the parameters of a whole model (d,), from those of several parties, each NaN where it has none."""
+    """Merge several parties' parameter vectors (d,), each NaN outside its own parts, into those of the whole model."""
     return reduce(lambda whole, part: torch.where(whole.isnan(), part, whole), parameters)
 
 
@@ -39,7 +41,7 @@ def split_by_party(training: Training) -> PartyParts:
     Distance correlation (NoPeek) compares the outputs of a party's layers with its own inputs.
 
     Raises:
-        RecipeError: if it is no `PartyModel`, or can't be divided.
+        RecipeError: if the model is not a `PartyModel`, or can't be divided.
     """
     gradient = training.gradient
     model = gradient.objective.model
@@ -56,7 +58,9 @@ def split_by_party(training: Training) -> PartyParts:
     gradient.objective.eval()
     trained = {key.split(".")[1] for key, _, _ in training.layout.places}
     if missing := {*with_columns, TOP} - trained:
-        raise RecipeError(f"the layers of `{min(missing)}` have no parameter to train", "a layer that has some")
+        raise RecipeError(
+            f"the layers of `{min(missing)}` have no parameter to train", "add a layer with trainable parameters"
+        )
     parts, weights = list[ModelPart](), {} if gradient.objective.no_peek is None else gradient.objective.no_peek.weights
     for name in with_columns:
         own = {layer: weight for layer, weight in weights.items() if layer.split(".")[0] == name}

@@ -1,8 +1,8 @@
-"""The memory that a model's passes take, found without allocating it.
+"""Estimate the memory of a model's forward and backward passes without allocating it.
 
 A large model is copied with fake tensors, which have shapes and dtypes but no values. The tokens of a batch stay real,
-so that code which looks at them still runs. A small model is run on a few real samples, because fake tensors import the
-compiler.
+so that code which inspects them still runs. A small model is run on a few real samples, because fake tensors import
+torch's compiler.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ _MOST_OPERATORS = 30_000  # of a fake pass, without views
 
 
 class NotTraced(QuorateError):
-    """A model's pass can't be followed without its values."""
+    """Raised if a model's memory can't be estimated, e.g. because its pass depends on tensor values."""
 
 
 class PassMemory(NamedTuple):
-    """The bytes of a pass; see `quorate.training.allocations.Allocations`."""
+    """The peak, heap and resident bytes of a pass; see `quorate.training.allocations.Allocations`."""
 
     peak: float = 0.0
     heap: float = 0.0
@@ -54,26 +54,28 @@ _Run = Callable[[Objective, Any, Any, int, Allocations], None]  # gets inputs, t
 
 
 class _TooLarge(BaseException):
-    """Ends a pass; a model's own `except Exception` must not catch it."""
+    """Aborts a traced pass that grows too large; a model's own `except Exception` can't catch it."""
 
 
 def trace_gradient(task: Task, model: nn.Module, samples: int) -> PassMemory:
-    """Return the memory of a forward and a backward pass, with the gradients of the parameters.
+    """Estimate the memory of a forward and a backward pass, including the gradients of the parameters.
 
     Args:
         model: The task's model, with or without weights. It is not changed.
         samples: The size of the batch.
 
     Raises:
-        NotTraced: with the reason.
+        NotTraced: If the pass can't be traced; the message gives the reason.
     """
     settings = task.training
 
     def run(objective: Objective, x: Any, y: Any, _: int, traced: Allocations) -> None:
+        """Run one forward and backward pass as training would, counting the flat gradient's memory in `traced`."""
         trained = [each for each in objective.parameters() if each.requires_grad]
         size, written = sum(each.nbytes for each in trained), 0
 
         def move(parameter: Tensor) -> None:  # into the flat gradient, as `Backward.add_into` does
+            """Gradient hook: count a gradient as moved into the flat tensor, and free it."""
             nonlocal written
             if is_large(size) and written <= size // 2 < written + parameter.nbytes:
                 traced.release_heap()
@@ -99,12 +101,13 @@ def trace_gradient(task: Task, model: nn.Module, samples: int) -> PassMemory:
 
 
 def trace_evaluation(task: Task, model: nn.Module) -> PassMemory:
-    """Return the memory of an evaluation on the test data, with the outputs that it collects; see `trace_gradient`."""
+    """Estimate the memory of an evaluation on the test data, including the outputs that it collects."""
     if not len(task.test):
         return PassMemory()
     outputs = [0.0]
 
     def run(objective: Objective, x: Any, y: Any, count: int, _: Allocations) -> None:
+        """Run one evaluation pass, and record the bytes of output per sample."""
         with torch.no_grad():
             found = apply(objective.eval().model, x, **objective.targets(y))
         outputs[0] = sum(each.nbytes for each in find_tensors(found)) / count
@@ -119,7 +122,7 @@ def trace_evaluation(task: Task, model: nn.Module) -> PassMemory:
 
 
 def _with_conversion(found: PassMemory, model: nn.Module) -> PassMemory:
-    """Add the largest weight that is stored in a smaller form, and is converted as a whole while it is used."""
+    """Add to a memory estimate the largest weight that is stored compressed and is fully expanded while in use."""
     layers = [each for each in model.modules() if not isinstance(each, nn.Embedding)]
     weights = [each for layer in layers for each in layer.parameters(recurse=False) if isinstance(each, FrozenWeight)]
     size = max((each.numel() * each.element_size() for each in weights), default=0)
@@ -127,7 +130,7 @@ def _with_conversion(found: PassMemory, model: nn.Module) -> PassMemory:
 
 
 def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
-    """Follow a pass: with real tensors if they stay small, otherwise with fake ones."""
+    """Measure a pass's memory: with real tensors if they stay small, otherwise with fake ones."""
     if not len(data):
         raise NotTraced("the training data are not on this machine")
     tensors = [*model.parameters(), *model.buffers()]
@@ -143,11 +146,12 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
         raise NotTraced(f"a pass has more than {_MOST_OPERATORS:,} operators") from None
     except Exception as error:
         if type(error).__name__ in ("DataDependentOutputException", "DynamicOutputShapeException"):
-            raise NotTraced(f"what it computes depends on the values of tensors ({error})") from error
+            raise NotTraced(f"its computation depends on the values of tensors ({error})") from error
         raise NotTraced(error.problem if isinstance(error, QuorateError) else describe_exception(error)) from error
 
 
 def _trace_real(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
+    """Measure a pass's memory on a few real samples, and extrapolate it to `samples`."""
     # Tensors with the shape of a weight don't grow with the batch. With this number of samples, no other one has it.
     unlike = (each for each in _REAL_SAMPLES if all(weight.numel() % each for weight in model.parameters()))
     count = min(samples, next(unlike, _REAL_SAMPLES[-1]))
@@ -161,6 +165,7 @@ def _trace_real(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
 
 
 def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
+    """Measure a pass's memory for `samples` samples, on a copy of the model with fake tensors."""
     from torch._subclasses.fake_tensor import FakeTensorMode
 
     mode = FakeTensorMode(allow_non_fake_inputs=True)
@@ -172,6 +177,9 @@ def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
     read = min(samples, _READ_SAMPLES)
 
     def repeat(tensor: Tensor) -> Tensor:
+        """Expand a tensor of the sample batch to the full batch size, as a fake tensor if it is floating-point or
+        large.
+        """
         if not tensor.dim() or len(tensor) != read:
             return tensor
         if tensor.is_floating_point() or tensor.nbytes * samples / read > _MOST_REAL:
@@ -188,7 +196,7 @@ def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
 
 
 def _copy_objective(task: Task, model: nn.Module, convert: Callable[[Tensor], Tensor]) -> Objective:
-    """Return copies of a model and its loss with other tensors; layers that are unfrozen later are trained."""
+    """Copy a model and its loss, mapping each tensor by `convert`; layers that are unfrozen later become trainable."""
     later = first_steps(model, task.unfreeze)
     memo: dict[int, Any] = {id(each): convert(each) for each in model.buffers()}
     for name, each in model.named_parameters():
@@ -205,10 +213,10 @@ def _copy_objective(task: Task, model: nn.Module, convert: Callable[[Tensor], Te
 
 
 class _Pass(Allocations):
-    """Follows a pass, and keeps it from taking much real memory.
+    """Tracks the allocations of a pass, and keeps it from using much real memory.
 
     Args:
-        factor: The factor of a tensor's size in the batch that is asked for.
+        factor: A function that returns how much larger a tensor would be in the requested batch.
         make_fake: Replaces a tensor by a fake one; None if the pass is real.
     """
 
@@ -231,12 +239,12 @@ class _Pass(Allocations):
         return super().__torch_dispatch__(func, types, args, kwargs)
 
     def result(self) -> PassMemory:
-        """Return what the pass has taken."""
+        """Return the memory that the pass has used."""
         return PassMemory(self.peak, self.heap, self.resident)
 
 
 def _count_result(func: Any, args: Any) -> int:
-    """Return the number of entries of the result, for operators that can return far more than they get; else 0."""
+    """Predict an operator's number of output elements, if it can far exceed its inputs; otherwise return 0."""
     if func in (torch.ops.aten.ones.default, torch.ops.aten.zeros.default, torch.ops.aten.full.default):
         return torch.Size(args[0]).numel()
     if func in (torch.ops.aten.mm.default, torch.ops.aten.bmm.default, torch.ops.aten.addmm.default):

@@ -19,18 +19,18 @@ _REPEATS = 3  # of which the shortest counts; before them, one warms up
 
 
 class PassTime(NamedTuple):
-    """Seconds of a pass: a fixed time, and one for each sample."""
+    """A linear model of a pass's duration: fixed seconds plus seconds per sample."""
 
     fixed: float
     per_sample: float
 
     def seconds(self, samples: float) -> float:
-        """Return the time for so many samples."""
+        """Return the seconds that a pass takes for the given number of samples."""
         return self.fixed + self.per_sample * samples
 
 
 class UnitTimes(NamedTuple):
-    """What a unit's two passes take."""
+    """The timing models of a unit's forward and backward pass."""
 
     forward: PassTime
     backward: PassTime
@@ -67,6 +67,7 @@ def measured_times(training: DividedTraining, batch: int) -> dict[str, UnitTimes
 
 
 def _input(training: DividedTraining, like: Activations | None, samples: int) -> Any:
+    """Return an input for timing a unit: real samples for the first unit, otherwise random tensors like `like`."""
     if like is None:
         indices = torch.arange(samples) % len(training.train)
         return training.train.take(indices, training.rand, ("trial",))[0]
@@ -74,13 +75,14 @@ def _input(training: DividedTraining, like: Activations | None, samples: int) ->
 
 
 def _random(like: Tensor, device: torch.device) -> Tensor:
+    """Return random values with the shape and dtype of a tensor; zeros if it is not floating-point."""
     if not like.is_floating_point():
         return torch.zeros(like.shape, dtype=like.dtype, device=device)
     return torch.randn(like.shape, dtype=like.dtype, device=device, requires_grad=True)
 
 
 def _timed(module: nn.Module, x: Any, device: torch.device) -> tuple[float, float]:
-    """Return the shortest seconds of a forward pass and of a backward pass."""
+    """Time a module's forward and backward pass several times, and return the shortest seconds of each."""
     times = []
     for _ in range(1 + _REPEATS):
         given = x.clone() if isinstance(x, Tensor) else x  # a unit may change its input in place
@@ -94,12 +96,13 @@ def _timed(module: nn.Module, x: Any, device: torch.device) -> tuple[float, floa
 
 
 def _seconds(function: Callable[[], Any], device: torch.device) -> tuple[Any, float]:
+    """Call a function, and return its result and the seconds that it took on the device."""
     began = mark(device)
     result = function()
     return result, seconds_between(began, mark(device))
 
 
 def _line(sizes: tuple[int, int], seconds: tuple[float, float]) -> PassTime:
-    """Return the line through the times for two sizes, which neither falls nor begins below 0."""
+    """Fit a line through the times of two batch sizes, with slope and intercept clamped to at least 0."""
     per_sample = max(0.0, (seconds[1] - seconds[0]) / (sizes[1] - sizes[0]))
     return PassTime(max(0.0, seconds[0] - per_sample * sizes[0]), per_sample)

@@ -1,4 +1,4 @@
-"""What general code of runs knows of a task that is prepared for workers, whatever is trained."""
+"""The interface through which runs use a task that is prepared for workers, whatever its workload."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from quorate.core.prng import Rand
 
 
 class PreparedTask(Protocol):
-    """A task prepared for n workers; `quorate.training.training.Training` is that of replicated models.
+    """A task prepared for n workers; `quorate.training.training.Training` implements it for replicated models.
 
-    One thread uses it at a time: computations share a module, and torch's random state.
+    Only one thread may use it at a time: computations share a module and torch's random state.
     """
 
     task: Any
@@ -25,11 +25,13 @@ class PreparedTask(Protocol):
 
     @property
     def measured_jointly(self) -> bool:
-        """Whether the workers evaluate the model together, and commit the measures."""
+        """Whether the workers evaluate the model together, and commit the metrics."""
 
     @property
     def ranks_overlap(self) -> bool:
-        """Whether some workers begin a step before others have ended the last one, so that each counts its bytes."""
+        """Whether some workers begin a step before others have finished the previous one, so that each counts its own
+        bytes.
+        """
 
     def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
         """Compute on a GPU from now on; with `model_only`, the parameters that programs hold stay on the CPU."""
@@ -38,10 +40,10 @@ class PreparedTask(Protocol):
         """Compute a rank's gradient of a step at the initial parameters, and return its number of samples."""
 
     def untrained(self, parameters: Any) -> dict[str, Tensor]:
-        """Return what a state dict of the model holds besides the parameters, by name."""
+        """Return the entries of the model's state dict that are not among the flat parameters, by name."""
 
     def evaluate(self, parameters: Any) -> dict[str, float]:
-        """Return measures on the test data; raise a `TaskError` if one fails."""
+        """Return the metrics on the test data; raise a `TaskError` if one fails."""
 
     def measure(self, parameters: Any) -> tuple[dict[str, float], dict[str, str]]:
-        """Return measures by name, and the reason for each that failed."""
+        """Return the test metrics by name, and the reason for each metric that failed."""

@@ -1,7 +1,7 @@
-"""The reductions in a forward pass: calls that turn the values of many samples into one number of a loss.
+"""Intercept the reductions in a forward pass: calls that turn the values of many samples into one scalar of a loss.
 
 They are torch's loss functions, `mean`, `sum`, and the division of a sum by a count. A reduction is identified by the
-line that calls it, so that it is recognised in other batches even if these take other branches.
+source line that calls it, so that it is recognised in other batches even if they take other branches.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quorate.training import call_mode
 from quorate.training.call_mode import CallMode
 
 Site = tuple[str, int, int]
-"""A file, a line, and the number of reductions that the line has made before in the forward pass."""
+"""The identity of a reduction: file, line, and the number of earlier reductions by that line in the forward pass."""
 
 MEANS = frozenset([torch.mean, Tensor.mean])
 SUMS = frozenset([torch.sum, Tensor.sum])
@@ -34,15 +34,15 @@ _OF_TARGETS = frozenset(FUNCTIONS.values())
 _LOSSES = _OF_TARGETS | {each for name, each in vars(functional).items() if name.endswith("_loss")}
 _REDUCING = MEANS | SUMS | DIVISIONS | _LOSSES
 _PASSING = (os.path.dirname(torch.__file__) + os.sep, __file__, call_mode.__file__)
-"""Files whose functions only pass a call on."""
+"""Files that are skipped when locating the source line of a reduction."""
 
 
 @dataclass(frozen=True)
 class Reduction:
-    """One call that reduces.
+    """One call that reduces many values to a scalar.
 
     Args:
-        kind: "loss" for a mean by one of torch's loss functions, and "sum" also for a sum by one.
+        kind: the kind of call; a torch loss function counts as "loss" if it averages, and as "sum" if it sums.
         count: the denominator; 0 for a sum.
         operand: the tensor that is reduced, or the denominator of a division.
         options: all arguments of a loss function, by name.
@@ -57,21 +57,21 @@ class Reduction:
 
 
 class ReductionMode(CallMode):
-    """A context in which `reduced` receives each reduction. One over no values gives 0 instead of NaN."""
+    """A context that passes each reduction to a subclass's callback. A mean over no values gives 0 instead of NaN."""
 
     def __init__(self) -> None:
         super().__init__()
         self._calls = Counter[tuple[str, int]]()
 
     def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
-        """Return the value that the forward pass continues with."""
+        """Handle a reduction, and return the value that the forward pass continues with; subclasses implement this."""
         raise NotImplementedError
 
     def called(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
-        """Take note of any call."""
+        """Callback after every torch call, with its arguments and result; does nothing by default."""
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
-        """Call a function, and report it."""
+        """Call a torch function, and report it to the callbacks."""
         if function not in _REDUCING or not args or not isinstance(args[0], Tensor):
             result = function(*args, **named)
         else:
@@ -80,6 +80,7 @@ class ReductionMode(CallMode):
         return result
 
     def _reduce(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
+        """Call a sum, mean or loss function, and report it as a reduction if the result is a differentiable scalar."""
         value = function(*args, **named)
         if value.dim() or not value.requires_grad:
             return value
@@ -98,6 +99,7 @@ class ReductionMode(CallMode):
         return self.reduced(reduction, value if count else zero_of(args[0]))
 
     def _divide(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
+        """Call a division, and report it as a reduction if it divides a differentiable scalar by a constant."""
         total, divisor = args[0], args[-1]
         is_number = isinstance(divisor, int | float) or (
             isinstance(divisor, Tensor) and divisor.numel() == 1 and not divisor.requires_grad
@@ -112,7 +114,7 @@ class ReductionMode(CallMode):
         return self.reduced(Reduction(self._locate(), "division", count, function, divisor, {}), value)
 
     def _locate(self) -> Site:
-        """Return the site of the current call; one for all calls that Quorate makes itself."""
+        """Return the source location of the current reduction; all calls that Quorate makes itself share one line."""
         frame = sys._getframe(1)
         while frame.f_back is not None and frame.f_code.co_filename.startswith(_PASSING):
             frame = frame.f_back
@@ -123,5 +125,5 @@ class ReductionMode(CallMode):
 
 
 def zero_of(tensor: Tensor) -> Tensor:
-    """Return the scalar 0 as a function of a tensor, which may hold infinity."""
+    """Return a scalar 0 that is attached to a tensor's autograd graph, even if the tensor contains infinity."""
     return tensor.reshape(-1)[:0].sum()

@@ -1,7 +1,7 @@
-"""Gradients that cost next to nothing, for simulations of which only times and bytes count.
+"""Nearly free gradients, for simulations in which only times and bytes matter.
 
-Each worker gets the gradient of a few samples at the initial parameters, the same in every step: codecs whose messages
-depend on values meet the values of a training.
+Each worker gets the gradient of a few samples at the initial parameters, the same in every step. So codecs whose
+messages depend on the values still see realistic ones.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ _DISTINCT, _KEPT = 8, 1 << 23  # workers whose gradients differ, at most; and en
 
 
 class RepeatedGradient(Gradient):
-    """A gradient that is computed once for each of a few workers.
+    """A `Gradient` that is computed once for each of a few workers, and then returned from a cache.
 
     Args:
-        gradient: of the task, which computes them.
+        gradient: the task's real gradient function, which fills the cache.
         initial: the initial parameters (d,).
     """
 
@@ -33,7 +33,7 @@ class RepeatedGradient(Gradient):
         self._known: dict[int, tuple[float, Tensor]] = {}
 
     def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss and gradient of the worker that the batch is for, whatever the parameters."""
+        """Return the cached loss and gradient of the batch's worker, ignoring the parameters."""
         worker = int(batch.stream[1]) % self._distinct
         if worker not in self._known:
             few = batch.indices[:_SAMPLES]
@@ -44,19 +44,19 @@ class RepeatedGradient(Gradient):
         return loss, gradient.clone()
 
     def count(self, parameters: Tensor, batch: Batch, *, keep: bool = False) -> list[float]:
-        """Return the number of samples for each term, without reading them."""
+        """Return the batch size as the normaliser of each loss term, without reading the samples."""
         return [float(batch.size)] * len(self.loss_weights.terms)
 
     def adopt(self, parameters: Tensor) -> None:
-        """Let the task's gradient adopt parameters: it knows which ones its module has."""
+        """Delegate to the real gradient function, which tracks the parameters that its module uses."""
         self._gradient.adopt(parameters)
 
     def expect(self, batch: Batch) -> None:
-        """Do nothing: few batches are read."""
+        """Skip prefetching, since only a few batches are ever read."""
 
 
 def with_repeated_gradients(training: Training) -> Training:
-    """Return a training with such gradients; the given one stays as it is."""
+    """Return a copy of a `Training` that uses cheap cached gradients (`RepeatedGradient`)."""
     cheap = copy(training)
     cheap.gradient = RepeatedGradient(training.gradient, training.initial())
     cheap.__dict__.pop("replicated_batches", None)  # they hold the gradient

@@ -25,16 +25,16 @@ from quorate.training.loss_weights import Normalizers
 
 
 class ReplicatedBatches:
-    """Batches of all training data, and their gradients.
+    """Batches drawn from all training data, identical on all workers, and their gradients.
 
     The gradients of the last step and their last mean are cached, so that the simulated workers, which hold the same
     parameters, compute each only once.
 
     Args:
-        gradient: maps parameters and a batch to loss and gradient.
+        gradient: the function from parameters and a batch to loss and gradient.
         rand: the run's random stream.
-        samples: number of training samples, the first ones of the gradient's data; the others replace samples of
-            single workers in an attack.
+        samples: number of training samples, which come first in the gradient's data; the remaining ones replace single
+            workers' samples in an attack.
     """
 
     def __init__(self, gradient: Gradient, rand: Rand, samples: int) -> None:
@@ -66,10 +66,10 @@ class ReplicatedBatches:
         return [Batch(each, len(each), ("forward", number, step), self._rand) for number, each in enumerate(indices)]
 
     def gradient(self, parameters: Tensor, batches: Sequence[Batch], number: int) -> tuple[float, Tensor]:
-        """Return loss and gradient (d,), read-only, of one of the batches of a step.
+        """Return the loss and the read-only gradient (d,) of batch `number` among a step's batches.
 
-        The gradient is scaled by the batch's share of the samples, so that the mean over the batches is the mean over
-        all samples.
+        The gradient is weighted by the batch's relative size, so that the mean over the batches is the mean over all
+        samples.
 
         Raises:
             TaskError: see `Gradient`.
@@ -85,7 +85,7 @@ class ReplicatedBatches:
         return self._cache[batch.stream]
 
     def mean(self, gradients: Sequence[Tensor]) -> Tensor:
-        """Return the mean (d,), read-only, of gradients (d,), added in their order.
+        """Return the read-only mean (d,) of gradients (d,), summed in the given order.
 
         Raises:
             RunError: if it is not finite.
@@ -115,7 +115,7 @@ class ReplicatedBatches:
     def gradient_on_samples(
         self, parameters: Tensor, batches: Sequence[Batch], number: int, samples: Data
     ) -> tuple[float, Tensor]:
-        """Return loss and gradient (d,) of a batch whose samples are replaced by as many others; see `gradient`."""
+        """Return the loss and gradient (d,) of a batch with its samples replaced by the given ones; see `gradient`."""
         gradient, batch = self._gradient, batches[number]
         batch = batch._replace(normalizers=gradient.normalize(parameters, batches))
         data, gradient.data = gradient.data, samples.with_device(gradient.data.device)
@@ -132,6 +132,7 @@ def _same(some: Sequence[Tensor], others: Sequence[Tensor]) -> bool:
 
 
 def _weighted(result: tuple[float, Tensor], batches: Sequence[Batch], number: int) -> tuple[float, Tensor]:
+    """Scale the gradient in (loss, gradient) by its batch's size relative to the mean size of `batches`."""
     samples = sum(batch.size for batch in batches)
     share = batches[number].size * len(batches) / samples
     return result if share == 1 else (result[0], result[1] * share)

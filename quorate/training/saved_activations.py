@@ -1,4 +1,4 @@
-"""How much memory a module's backward pass needs: the tensors that its forward pass keeps, besides parameters."""
+"""Measure the activations that a module's forward pass saves for its backward pass, not counting parameters."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ _WITH_GRADIENTS = 2.0  # times the activations: the backward pass holds gradient
 
 
 def saved_bytes(module: nn.Module, x: Any) -> tuple[Any, float]:
-    """Return a module's output, and the bytes that its forward pass in the current mode keeps.
+    """Run a module in its current mode; return its output and the bytes of activations saved for the backward pass.
 
     Args:
-        x: its input, which may be on torch's device "meta"; a tensor that two layers keep counts once.
+        x: the module's input, which may be on the "meta" device; a tensor that two layers save counts once.
     """
     own = {each.untyped_storage()._cdata for each in (*module.parameters(), *module.buffers())}
     kept = dict[int, Tensor]()  # the tensors stay alive, so that no storage gets the number of an earlier one
 
     def keep(tensor: Tensor) -> Tensor:
+        """Autograd pack hook: record a saved tensor's storage, unless it belongs to a parameter or buffer."""
         if tensor.untyped_storage()._cdata not in own:
             kept.setdefault(tensor.untyped_storage()._cdata, tensor)
         return tensor
@@ -35,11 +36,11 @@ def saved_bytes(module: nn.Module, x: Any) -> tuple[Any, float]:
 
 
 def bytes_of_sample(module: nn.Module, data: Data, fewest: int, rand: Rand) -> float:
-    """Return the memory that one more sample of a batch takes until its gradient is computed; the module stays as is.
+    """Estimate the training memory of one more sample in a batch, for activations and their gradients.
 
     Args:
-        module: in training mode.
-        fewest: samples that a batch needs.
+        module: the model, in training mode; it is left unchanged.
+        fewest: the smallest batch size with which the model can train.
     """
     before = [buffer.clone() for buffer in module.buffers()]
     kept = []

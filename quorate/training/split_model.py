@@ -1,6 +1,6 @@
-"""A model cut between its layers: forward and backward passes of each part, which different parties compute.
+"""Split learning: a model cut between its layers, whose parts different parties run forward and backward.
 
-A pass through all parts gives the bits of a pass through the whole model, except where it draws random numbers.
+A pass through all parts is bit-identical to a pass through the whole model, unless the model draws random numbers.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ class ForwardPass:
     """A forward pass through some layers, whose backward pass is still to come.
 
     Args:
-        output: (b, ...), detached.
-        attached: the output with its graph.
+        output: the detached output, of shape (b, ...).
+        attached: the output with its autograd graph.
         penalty: terms of the loss that depend on these layers only; None if there are none.
-        parameters: of these layers, one tensor each.
-        x: the input of these layers, if a derivative by it is needed.
-        buffer_changes: (m,), the old values minus the new ones of buffers that training changes.
+        parameters: the parameters of these layers, one tensor each.
+        x: the input of these layers, if its gradient is needed.
+        buffer_changes: the old minus the new values (m,) of the buffers that training changes.
     """
 
     output: Tensor
@@ -52,15 +52,15 @@ class ModelPart:
     """Some consecutive layers of a model, as functions of their own flat parameters and buffers (k,).
 
     Args:
-        gradient: of the whole model.
-        layers: by name; the names of their parameters follow after it, or begin anew if the model was `traced`.
-        layout: of the parameters of these layers.
-        starts: of each place of the layout, where it begins in the parameters of the whole model (d,).
-        initial: their initial parameters (k,).
-        name: of the part's own stream of random numbers.
-        like: the output for one sample; its values mean nothing.
-        share: of the multiplications of a whole forward pass.
-        takes_inputs: whether it takes the inputs of a batch, by which no derivative is needed.
+        gradient: the gradient function of the whole model.
+        layers: the layers by name; their parameters' names have that name as a prefix, unless the model was `traced`.
+        layout: the flat layout of these layers' parameters.
+        starts: the offset of each layout entry in the parameters of the whole model (d,).
+        initial: the initial flat parameters (k,) of these layers.
+        name: the part's name, which selects its own random stream.
+        like: a tensor with the shape of the output for one sample; its values are meaningless.
+        share: the part's fraction of the multiplications in a whole forward pass.
+        takes_inputs: whether the part takes the batch's inputs, which need no gradient.
         no_peek: the loss that compares the outputs of these layers with the inputs.
     """
 
@@ -77,14 +77,14 @@ class ModelPart:
     traced: bool = False
 
     def output_like(self, samples: int) -> Tensor:
-        """Return a tensor like the output for a batch."""
+        """Return an uninitialised tensor with the shape of the part's output for a batch of the given size."""
         return self.like.new_empty(samples, *self.like.shape[1:])
 
     def forward(self, parameters: Tensor, x: Any, batch: Batch) -> ForwardPass:
-        """Apply the layers.
+        """Run the part's forward pass in training mode, and keep what the backward pass needs.
 
         Args:
-            x: the output of the layers before, or the inputs of the batch.
+            x: the output of the previous layers, or the inputs of the batch.
 
         Raises:
             TaskError: if a layer raises an exception.
@@ -130,7 +130,7 @@ class ModelPart:
 
     @torch.no_grad()
     def outputs(self, parameters: Tensor, x: Tensor) -> Tensor:
-        """Return the outputs for an evaluation.
+        """Run the part in evaluation mode, and return its output.
 
         Raises:
             TaskError: if a layer raises an exception.
@@ -144,12 +144,15 @@ class ModelPart:
             raise TaskError(f"the model failed on the test data: {describe_exception(error)}") from error
 
     def differentiable_outputs(self, parameters: Tensor, x: Any) -> Tensor:
-        """Return the output without dropout, differentiable by the parameters (k,) and the input (n, ...)."""
+        """Return the output in evaluation mode, differentiable with respect to the parameters (k,) and input (n,
+        ...).
+        """
         self.gradient.objective.eval()
         views = {name: view.clone() for name, view in self._trained(parameters).items()}  # layers may work in place
         return self._apply(views | self._buffers(parameters), x.clone() if isinstance(x, Tensor) else x)  # type: ignore[no-any-return]
 
     def _apply(self, views: dict[str, Tensor], x: Any) -> Any:
+        """Run the layers in order, with the given tensors as their parameters and buffers."""
         for name, layer in self.layers.items():
             own = {inside: views[key] for key, inside in self._names[name].items()}
             x = functional_call(layer, own, *_arguments(x))
@@ -157,7 +160,7 @@ class ModelPart:
 
     @cached_property
     def _names(self) -> dict[str, dict[str, str]]:
-        """The names that parameters and buffers have inside a layer, by layer and name in the layout."""
+        """For each layer, a mapping from layout names to the names of its parameters and buffers within the layer."""
         return {
             name: {key: inside for key, inside in _inside(name, layer, self.traced).items() if key in self._places}
             for name, layer in self.layers.items()
@@ -165,13 +168,14 @@ class ModelPart:
 
     @cached_property
     def _places(self) -> frozenset[str]:
+        """The names of the parameters and buffers in this part's layout."""
         return frozenset(name for name, _, _ in self.layout.places)
 
     def backward(self, done: ForwardPass, derivative: Tensor) -> tuple[Tensor, Tensor | None]:
-        """Return the gradient of the parameters (k,), and the derivative by the input, if it is needed.
+        """Run the backward pass; return the parameters' gradient (k,), and the input's gradient if it is needed.
 
         Args:
-            derivative: of the loss by the output.
+            derivative: the gradient of the loss with respect to the output.
         """
         results, given = [done.attached], [derivative]
         if done.penalty is not None:
@@ -183,7 +187,8 @@ class ModelPart:
         return gradient, None if done.x is None else found[-1]
 
     def loss_and_gradient(self, parameters: Tensor, x: Tensor, y: Tensor, batch: Batch) -> tuple[float, Tensor, Tensor]:
-        """Return the loss, the gradient of the parameters (k,), and the derivative by x, of the model's last part.
+        """Run the model's last part with the loss; return the loss, the parameters' gradient (k,) and the gradient of
+        x.
 
         Raises:
             TaskError: if the loss is not finite, or a layer or the loss raises an exception.
@@ -208,7 +213,7 @@ class JoinedParts:
     """Several parts of a model, whose parameters are in one flat tensor (k,), in the order of the whole model.
 
     Args:
-        parts: at least one.
+        parts: one or more parts of the model.
     """
 
     def __init__(self, parts: Sequence[ModelPart]) -> None:
@@ -237,7 +242,7 @@ class JoinedParts:
         self.initial = self.join([part.initial for part in parts])
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
-        """Return the parameters, or their gradient, (k,) of those of each part."""
+        """Merge each part's flat parameters, or gradients, into one tensor (k,) in the whole model's order."""
         joined = parts[0].new_empty(self.layout.numel)
         for part, runs in zip(parts, self._runs, strict=True):
             for own, place, count in runs:
@@ -245,7 +250,7 @@ class JoinedParts:
         return joined
 
     def divide(self, joined: Tensor) -> list[Tensor]:
-        """Return the parameters of each part; see `join`."""
+        """Split a joined flat tensor into one tensor per part; the inverse of `join`."""
         return [
             torch.cat([joined[place : place + count] for _, place, count in sorted(runs)])
             if len(runs) > 1
@@ -255,27 +260,27 @@ class JoinedParts:
 
 
 def _inside(name: str, layer: nn.Module, traced: bool) -> dict[str, str]:
-    """Return the names that parameters and buffers have inside a layer, by those in the layout."""
+    """Map the layout names of a layer's parameters and buffers to their names within the layer."""
     prefix = "model." if traced else f"model.{name}."
     named = *layer.named_parameters(), *layer.named_buffers()
     return {prefix + inside: inside for inside, _ in named}
 
 
 def _arguments(x: Any) -> tuple[Any, ...]:
-    """Return an input as `functional_call` takes it: positional arguments, then keywords."""
+    """Convert an input to the positional and keyword arguments of `functional_call`."""
     if isinstance(x, dict):
         return (), x
     return (x if isinstance(x, tuple) else (x,),)
 
 
 def split_model(training: Training, cut: int, last: int = 0) -> list[ModelPart]:
-    """Cut a task's model into the first layers, those between, and the last ones.
+    """Cut a task's model into its first layers, the middle ones, and optionally the last ones.
 
-    Layers are the model's children, if it applies them in their order; else those that its method `forward` calls.
+    The layers are the model's children if it applies them in order; otherwise they are found by tracing `forward`.
 
     Args:
-        cut: number of the first layers.
-        last: number of the last ones; 0 for two parts instead of three.
+        cut: number of layers in the first part.
+        last: number of layers in the last part; 0 for two parts instead of three.
 
     Raises:
         RecipeError: if the model can't be cut there.
@@ -295,20 +300,20 @@ def split_model(training: Training, cut: int, last: int = 0) -> list[ModelPart]:
         own = {each: layers[each] for each in names[a:b]}
         trained = set().union(*(_inside(each, layer, traced) for each, layer in own.items()))
         if not any(key in trained for key, _, _ in training.layout.parameters.places):
-            raise RecipeError(f"no layer of {', '.join(own)} has a parameter to train", "another `cut`")
+            raise RecipeError(f"no layer of {', '.join(own)} has a parameter to train", "choose another `cut`")
         parts.append(part_of(training, name, own, output, traced))
         output = parts[-1].like
         if not isinstance(output, Tensor):
             raise RecipeError(
                 f"the model can't be cut after `{names[b - 1]}`, as later layers need results of earlier ones, too",
-                f"another `cut`, among these layers: {', '.join(names)[:500]}",
+                f"choose another `cut`, among these layers: {', '.join(names)[:500]}",
             )
     parts[0] = replace(parts[0], takes_inputs=True, no_peek=gradient.objective.no_peek)
     return with_shares(parts)
 
 
 def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
-    """Return the layers of a model by name, in the order in which it applies them, and whether it had to be traced.
+    """Return a model's layers by name, in execution order, and whether the model had to be traced to find them.
 
     Raises:
         RecipeError: if they can't be found.
@@ -328,7 +333,7 @@ def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
 
 
 def _in_order(training: Training, model: nn.Module, layers: Mapping[str, nn.Module]) -> bool:
-    """Return whether a model does nothing but to apply its layers, one after the other."""
+    """Return whether a model's `forward` just applies its layers one after the other."""
     x = output = training.train.take(torch.arange(1), training.rand, ("trial",))[0]
     inside = {key for name, layer in layers.items() for key in _inside(name, layer, False)}
     if not all(name in inside for name, _, _ in training.layout.places):
@@ -343,11 +348,11 @@ def _in_order(training: Training, model: nn.Module, layers: Mapping[str, nn.Modu
 
 
 def part_of(training: Training, name: str, layers: dict[str, nn.Module], x: Any, traced: bool = False) -> ModelPart:
-    """Return some consecutive layers of a model as a part, whose `share` is a number of multiplications.
+    """Build a `ModelPart` from consecutive layers; its `share` is still an absolute count of multiplications.
 
     Args:
-        layers: by name; at least one has a parameter to train.
-        x: their input for one sample.
+        layers: the layers by name; at least one has a trainable parameter.
+        x: the layers' input for one sample.
         traced: whether the layers are units of a traced model.
     """
     whole, own = training.layout, set[str]().union(*(_inside(each, layer, traced) for each, layer in layers.items()))
@@ -370,13 +375,13 @@ def part_of(training: Training, name: str, layers: dict[str, nn.Module], x: Any,
 
 
 def with_shares(parts: Sequence[ModelPart]) -> list[ModelPart]:
-    """Return all parts of a model, each with its share of the multiplications."""
+    """Return the parts with each `share` normalised to a fraction of the model's total multiplications."""
     total = sum(part.share for part in parts)
     return [replace(part, share=part.share / total) for part in parts]
 
 
 def require_separable(training: Training, first: Sequence[str], traced: bool = False) -> None:
-    """Refuse a model or task whose parts can't be trained by themselves.
+    """Reject a model or task whose parts can't be trained separately, as split learning needs.
 
     Args:
         first: names of the layers that take the inputs.
@@ -400,7 +405,7 @@ def require_separable(training: Training, first: Sequence[str], traced: bool = F
 
 
 def _measured(layers: dict[str, nn.Module], x: Any) -> tuple[Tensor, float]:
-    """Return the output of layers for one sample, and how many multiplications by parameters it takes.
+    """Run layers on one sample, and return their output and the number of multiplications by parameters.
 
     Raises:
         TaskError: if a layer fails.

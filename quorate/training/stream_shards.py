@@ -30,7 +30,7 @@ class StreamShards:
         self._stream = stream
         self._parts = [range(*ends) for ends in pairwise(len(stream) * rank // size for rank in range(size + 1))]
         self.weights: Sequence[float] | None = None
-        """Each worker's share of the samples; they sum to 1. None if all are equal."""
+        """Each worker's fraction of the samples; they sum to 1. None if all are equal."""
         if len(stream) % size:
             self.weights = tuple(len(part) / len(stream) for part in self._parts)
         self._readers: dict[int, tuple[tuple[int, int], Iterator[tuple[Tensor, Tensor]]]] = {}
@@ -52,6 +52,7 @@ class StreamShards:
         return batch
 
     def _read_batches(self, part: range, step: int, size: int) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield endless batches from a worker's range of rows, starting at a step and wrapping around at the end."""
         start, missing, pieces = part[step * size % len(part)], size, []
         while True:
             for block in self._stream.read(start, part.stop):
@@ -67,10 +68,10 @@ class StreamShards:
 
 
 def require_batch(size: int | Literal["full"]) -> int:
-    """Return the size of a batch of streamed rows.
+    """Validate the batch size for streamed rows, and return it.
 
     Raises:
-        RecipeError: If it is no positive number.
+        RecipeError: If it is not a positive number.
     """
     if size == "full" or size < 1:
         raise RecipeError(

@@ -50,29 +50,31 @@ _COPIES = 4  # of the parameters, that a worker needs besides activations: a gra
 
 
 class Training:
-    """The data and model of a task, as programs use them.
+    """A task's data and model, prepared for the workers of a program.
 
     Args:
         task: the model, its loss and data.
-        partition: how the training data is divided.
+        partition: the function that divides the training data among the workers.
         size: number of workers.
         rand: the run's random stream.
-        device: of the model and the parameters; the data move there batch by batch.
+        device: the device of the model and the parameters; the data move there batch by batch.
 
     Raises:
-        RecipeError: if the partition does not support so many workers, or the model has no trainable parameters.
+        RecipeError: if the partition does not support this number of workers, or the model has no trainable parameters.
     """
 
     ranks_overlap: ClassVar[bool] = False
-    """Whether some workers begin a step before others have ended the last one, so that each counts its bytes."""
+    """Whether some workers begin a step before others have finished the previous one, so that each counts its own
+    bytes.
+    """
     in_loop: ClassVar[bool] = False
-    """Whether a user's own loop computes gradients and updates, so that a program can't try them."""
+    """Whether the user's own loop computes gradients and updates, so that a program can't run trials of them."""
     has_common_batches: ClassVar[bool] = True
     """Whether each worker can compute the gradient of the first worker's first batch, with the whole model."""
     old_rules = False
     """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
     own_code: OwnCodeRunner | None = None
-    """What calls the user's training function, if the task has one."""
+    """The runner of the user's training function, if the task has one."""
     _counted: tuple[Any, Any, Any, Normalizers] | None = None
     _mean_batch: tuple[Any, Any, float] | None = None
 
@@ -89,16 +91,16 @@ class Training:
         self._original: DataShards | None = None
         self._is_random = without_seed(partition) is iid and not task.train.absent
         self.memory: dict[int, float] = {}
-        """Bytes that machines have for the training, by rank; see `divided_batch`. Without an entry: enough."""
+        """Memory in bytes that each machine has for training, by rank; unlimited if absent. See `divided_batch`."""
         self.weights = None if task.training.objective == "workers" else self._shares.weights
-        """How much each worker counts, by default its share of the samples; they sum to 1. None if all are equal."""
+        """Each worker's weight, by default its fraction of the samples; they sum to 1. None if all are equal."""
         self.device = torch.device(device)
         """Where the model computes; after `move_to`, the flat parameters may still be on the CPU."""
         self.train = task.train.with_device(device)
         objective = Objective(self._model(device), move_loss(task.loss, device), task.l2, task.distance_correlation)
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
         self.base_model = self._identify_base_model(objective, later)
-        """What identifies the weights that are not trained, which all workers must have alike."""
+        """The identity of the frozen or pretrained weights, which must be the same on all workers."""
         self.layout = Layout.of(objective, self._changing_buffers(objective), later)
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
@@ -127,10 +129,10 @@ class Training:
         return model.to(device)
 
     def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
-        """Move a training from the CPU to a GPU, before a program uses it; no second model is built.
+        """Move the model from the CPU to a GPU, before a program uses it; no second model is built.
 
         Args:
-            model_only: Whether `initial()`, and so all parameters and gradients of programs, stay on the CPU.
+            model_only: Whether `initial()`, and thus all of the programs' parameters and gradients, stay on the CPU.
 
         Raises:
             RecipeError: if the device lacks the model's dtype, or the memory for it.
@@ -147,7 +149,7 @@ class Training:
         self.gradient.adopt(self._initial)
 
     def _use_device(self, device: torch.device) -> None:
-        """Have batches moved to a device, and forget what was computed on the last one."""
+        """Send future batches to a device, and clear the caches computed on the previous one."""
         if device.type == "cuda":
             torch.cuda.set_device(device)
         self.device, self.train, self._counted = device, self.train.with_device(device), None
@@ -177,7 +179,9 @@ class Training:
         return found | list_averaged(objective.model, task)
 
     def _buffer_factor(self, batch: Batch) -> float:
-        """Return the factor of the changes of buffers, so that their weighted mean follows the task's rule."""
+        """Return the factor for a batch's buffer changes that makes their weighted mean follow the [buffers]
+        setting.
+        """
         rule = self.task.buffers.name
         if rule != "first":
             return _BUFFER_FACTORS.get(rule, 1.0)
@@ -186,11 +190,13 @@ class Training:
 
     @property
     def replica_weights(self) -> Sequence[float] | None:
-        """The weights for programs whose workers hold different parameters; None if sizes differ by one sample."""
+        """The workers' weights for programs with diverging replicas; None if shard sizes differ by at most one
+        sample.
+        """
         return self.weights if max(self._sizes) - min(self._sizes) > 1 and not self.old_rules else None
 
     def relative_weight(self, rank: int) -> float:
-        """Return a worker's weight over the mean weight, by which a program without weighted averages scales steps."""
+        """Return a worker's weight divided by the mean weight; programs without weighted averages scale steps by it."""
         weights = self.replica_weights
         return 1.0 if weights is None else weights[rank] * self.size
 
@@ -206,7 +212,9 @@ class Training:
 
     @cached_property
     def smallest_batch(self) -> int:
-        """The number of samples that a training step needs: 2 with some models that normalise batches, else 1."""
+        """The smallest batch size with which the model can train: 2 for some models with batch normalisation, else
+        1.
+        """
         return smallest_batch(self.gradient.objective, self.train, self.rand.fold("buffers"))
 
     def initial(self) -> Tensor:
@@ -214,9 +222,9 @@ class Training:
         return self._initial
 
     def with_frozen(self, parameters: Tensor, step: int) -> Tensor:
-        """Return parameters (d,) of which those that are frozen in a step have their initial values.
+        """Return the parameters (d,) with those that are frozen in a step reset to their initial values.
 
-        An average of equal values may differ from them by a rounding error.
+        Averaging equal values can change them by a rounding error.
         """
         entries = self.layout.at(step).frozen_entries
         parameters = parameters.clone() if entries else parameters
@@ -225,7 +233,7 @@ class Training:
         return parameters
 
     def untrained(self, parameters: Tensor) -> dict[str, Tensor]:
-        """Return what a state dict of the model holds besides the parameters (d,), by name.
+        """Return the entries of the model's state dict that are not among the flat parameters (d,), by name.
 
         These are frozen parameters, constant buffers, and further names of shared parameters.
         """
@@ -235,7 +243,7 @@ class Training:
         return {name: tensor for name, tensor in held.items() if name not in trained and isinstance(tensor, Tensor)}
 
     def replace_shard(self, rank: int, data: Data) -> None:
-        """Replace a worker's samples by as many others, before any training."""
+        """Replace a worker's samples by the same number of other samples, before training starts."""
         first = len(self.train)
         x, y = torch.cat([self.train.x, data.x.cpu()]), torch.cat([self.train.y, data.y.cpu()])
         weights = self.train.sampling_weights
@@ -262,7 +270,7 @@ class Training:
 
     @cached_property
     def loss_weights(self) -> LossWeights:
-        """The terms of the loss that need weights where a batch is divided, found at the initial parameters."""
+        """The loss terms that need reweighting when a batch is split, found at the initial parameters."""
         self._of_task.adopt(self._initial)
         return self._of_task.loss_weights
 
@@ -293,15 +301,15 @@ class Training:
         return self._sizes[rank] if size == "full" else min(size, self._sizes[rank])
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
-        """Return a worker's batch of a step, counted from 0, where batches of workers have unequal sizes.
+        """Return a worker's batch of a step, counted from 0, when the workers' batch sizes differ.
 
-        If samples are divided at random, all batches together are one of all data, so that no sample counts more
-        because a fast worker has it. Otherwise each worker draws from its own shard. Machines with little `memory`
-        compute the gradient in parts.
+        If the data is partitioned at random, the batches together form one batch of all data, so that no sample counts
+        more because a fast worker has it. Otherwise each worker draws from its own shard. Machines with little `memory`
+        accumulate the gradient over micro-batches.
 
         Args:
-            sizes: of the workers' batches.
-            drawn: the number of samples that each worker has drawn in the steps before.
+            sizes: the batch size of each worker.
+            drawn: the number of samples that each worker has drawn in earlier steps.
         """
         if self._undivided is None:
             indices = self._shares.following(rank, drawn[rank], sizes[rank])
@@ -311,7 +319,7 @@ class Training:
         return Batch(indices, len(indices), ("forward", rank, step), self.rand, self._parts(rank, len(indices)))
 
     def _parts(self, rank: int, size: int) -> int:
-        """Return in how many parts a machine has to compute the gradient of a batch, so that its memory is enough."""
+        """Return the number of micro-batches into which a machine must split a batch to stay within its memory."""
         if rank not in self.memory:
             return 1
         free = self.memory[rank] - _COPIES * self._initial.numel() * self._initial.element_size()
@@ -319,6 +327,7 @@ class Training:
 
     @cached_property
     def _bytes_of_sample(self) -> float:
+        """The estimated training memory of one more sample in a batch, in bytes."""
         from quorate.training.saved_activations import bytes_of_sample
 
         objective, rand = self.gradient.objective, self.rand.fold("memory")
@@ -328,19 +337,19 @@ class Training:
             return bytes_of_sample(objective.model, self.train, self.smallest_batch, rand)
 
     def divided_weights(self, sizes: Sequence[int]) -> Sequence[float] | None:
-        """Return the workers' weights for `divided_batch`, with which an average is unbiased; None if all are equal."""
+        """Return the workers' weights that make an average over `divided_batch` unbiased; None if all are equal."""
         if self._undivided is None:
             return self.weights
         return None if len(set(sizes)) == 1 else tuple(size / sum(sizes) for size in sizes)
 
     @property
     def any_data(self) -> bool:
-        """Whether each worker may train on any samples, as they are divided at random."""
+        """Whether any worker may train on any sample, because the data is partitioned at random."""
         return self._undivided is not None
 
     @cached_property
     def _undivided(self) -> DataShards | None:
-        """All samples in one shard, if any worker may have any of them; None if each must keep its own."""
+        """A single shard of all samples, if any worker may train on any sample; None if each must keep to its own."""
         replaced = any(own is not before for own, before in zip(self.shards, self.original_shards, strict=True))
         if not self._is_random or replaced:
             return None
@@ -371,10 +380,11 @@ class Training:
         return values
 
     def measure(self, parameters: Tensor) -> tuple[dict[str, float], dict[str, str]]:
-        """Evaluate like `evaluate`, but return what can be measured, and for everything else the reason.
+        """Evaluate like `evaluate`, but report failing metrics instead of raising an error.
 
         Returns:
-            Values by name, and reasons by name; "test data" if the model can't be applied to them.
+            The metric values by name, and the reasons for failures by name; the key is "test data" if the model can't
+            be applied to the data at all.
         """
         if not len(self.task.test):
             return {}, {"test data": "there are none"}
@@ -386,6 +396,7 @@ class Training:
             return {}, {"test data": f"reading them failed: {describe_exception(error)}"}
 
     def _measure(self, parameters: Tensor) -> tuple[dict[str, float], dict[str, str]]:
+        """Compute the loss and metrics on the test data, or call the user's `evaluate` if the task has no loss."""
         if self.own_code is not None and not self.task.has_loss:
             return self.own_code.evaluate(parameters, self.task.test), {}
         self.gradient.adopt(parameters)
@@ -393,13 +404,13 @@ class Training:
         return measure_pieces({LOSS: self.task.loss, **self.task.metrics}, pieces, self.task.test)
 
     def validate(self, parameters: Tensor, name: str) -> float:
-        """Return one measure of parameters (d,) on the task's validation data.
+        """Compute one metric of parameters (d,) on the task's validation data.
 
         Args:
-            name: of a metric, or `LOSS`.
+            name: the name of a metric, or `LOSS`.
 
         Raises:
-            TaskError: if it can't be measured.
+            TaskError: if the metric can't be computed.
         """
         data, objective = self.task.validation, self.gradient.objective
         assert data is not None
@@ -423,7 +434,7 @@ class Training:
         return samples_at_once(self.gradient.objective, self.task.test, self.device)
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> tuple[dict[str, float], dict[str, str]]:
-        """Evaluate the model's outputs for test data with targets y; see `measure`."""
+        """Compute the loss and metrics from precomputed model outputs and their targets `y`; see `measure`."""
         return measure_whole({LOSS: self.task.loss, **self.task.metrics}, outputs, y)
 
     def outputs(self, parameters: Tensor, x: Any) -> Tensor:

@@ -1,4 +1,4 @@
-"""Gradual unfreezing: layers that are trained from a later step on, as a head before its backbone in fine-tuning.
+"""Gradual unfreezing: layers that are trained only from a later step on, like a backbone after its head.
 
 Source: Howard and Ruder, "Universal language model fine-tuning for text classification", ACL 2018, section 3.3.
 """
@@ -14,10 +14,10 @@ from quorate.core.errors import RecipeError, suggestion
 
 
 def first_steps(model: nn.Module, unfreeze: Mapping[str, int]) -> dict[str, int]:
-    """Return the first step in which parameters are trained, by name, for those that are frozen before.
+    """Return the first training step of each parameter that starts frozen, by name.
 
     Args:
-        unfreeze: steps by the name of a module or parameter, or a pattern; see `quorate.tasks.Task`.
+        unfreeze: the first step for each module name, parameter name or pattern; see `quorate.tasks.Task`.
 
     Raises:
         RecipeError: if a name matches nothing, two of them contradict each other, or no parameter is trained at first.

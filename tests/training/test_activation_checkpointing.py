@@ -93,7 +93,7 @@ def test_modules_are_chosen_by_name_pattern_or_class(chosen, names):
     [
         (partial(build_blocks, partial(nn.BatchNorm1d, 4)), True, "`0.1.running_mean` would be updated twice"),
         (partial(build_blocks, Noisy), True, "two different outputs"),
-        (partial(build_blocks, nn.ReLU), ["Linaer"], "`Linaer` is no module or class"),
+        (partial(build_blocks, nn.ReLU), ["Linaer"], "`Linaer` is not a module or class"),
         (partial(nn.Linear, 4, 4), True, "finds no blocks"),
     ],
 )

@@ -83,7 +83,9 @@ def test_its_derivative_is_the_limit_of_differences():
 
 
 def test_too_few_samples_are_refused():
-    with pytest.raises(RecipeError, match=r"at least 4 pairs of samples, got 3 and 3 samples\nhint: a larger `batch`"):
+    with pytest.raises(
+        RecipeError, match=r"at least 4 pairs of samples, got 3 and 3 samples\nhint: use a larger `batch`"
+    ):
         distance_correlation(randn(3, 2), randn(3, 2))
 
 

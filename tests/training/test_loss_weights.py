@@ -97,7 +97,7 @@ def test_a_label_that_was_not_among_the_tried_samples_is_counted_or_reported(mon
     monkeypatch.setattr(loss_weights.LossWeights, "_read", [((), torch.tensor([1]))])
     assert made.loss_weights.assumed is not None
     require_equal_in_parts(made)
-    with pytest.warns(QuorateWarning, match="another number of labels"):
+    with pytest.warns(QuorateWarning, match="a different number of labels"):
         made.gradient(made.initial(), batch_of([0, 1])._replace(normalizers=made.loss_weights.assumed))
 
 

@@ -158,10 +158,10 @@ class Own(nn.Module):
 @pytest.mark.parametrize(
     ("between", "problem", "hint"),
     [
-        (lambda _, x: x if x.sum() > 0 else -x, "decides by the values of a tensor what to do", "a module of its own"),
-        (lambda _, x: x * x.mean().item(), "can't be followed", "Units"),
-        (lambda self, x: functional.dropout(x, 0.5, self.training), "other things in training", "nn.Dropout"),
-        (lambda _, x: x + torch.ones(()), "makes a tensor on no device of its inputs", "register_buffer"),
+        (lambda _, x: x if x.sum() > 0 else -x, "branches on the values of a tensor", "into a submodule"),
+        (lambda _, x: x * x.mean().item(), "can't be traced", "Units"),
+        (lambda self, x: functional.dropout(x, 0.5, self.training), "behaves differently in training", "nn.Dropout"),
+        (lambda _, x: x + torch.ones(()), "creates a tensor without using its inputs' device", "register_buffer"),
     ],
     ids=["values", "numbers", "mode", "constant"],
 )

@@ -63,7 +63,7 @@ def test_steps_have_the_bits_of_the_function_s_own(make, settings, interval, cli
         (lambda model: model.missing, "optimizer `own.py:make` failed: AttributeError"),
         (
             lambda model: (o := torch.optim.SGD(model.parameters()), torch.optim.lr_scheduler.ReduceLROnPlateau(o)),
-            "depends on a measure, and not on the step only",
+            "depends on a metric, and not on the step only",
         ),
     ],
 )

@@ -12,13 +12,13 @@ from quorate.core.errors import RecipeError
 
 
 def cosine(step: int, size: int, *, steps: int, start: int = 0, floor: float = 0.0) -> float:
-    """Return the factor of a step: 1 up to `start`, then falling, `floor` from `steps` on.
+    """Return the learning-rate factor of a step: 1 up to `start`, then a cosine decay, and `floor` from `steps` on.
 
     Args:
-        step: from 0.
-        size: has no effect.
-        steps: where the decay ends, e.g. the length of the run.
-        start: where the decay begins, e.g. at the end of a warm-up.
+        step: the current step, from 0.
+        size: the number of workers; unused.
+        steps: the step at which the decay ends, e.g. the length of the run.
+        start: the step at which the decay begins, e.g. the end of a warm-up.
         floor: the factor at the end, in [0, 1].
 
     Raises:

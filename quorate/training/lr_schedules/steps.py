@@ -12,13 +12,13 @@ from quorate.core.errors import RecipeError
 
 
 def steps(step: int, size: int, *, at: list[int], factor: float = 0.1) -> float:
-    """Return the factor of a step.
+    """Return the learning-rate factor of a step: `factor` to the power of the number of milestones reached.
 
     Args:
-        step: from 0.
-        size: has no effect.
+        step: the current step, from 0.
+        size: the number of workers; unused.
         at: the steps from which the learning rate is reduced, ascending.
-        factor: by which the learning rate is multiplied at each of these steps, positive.
+        factor: the positive factor by which the learning rate is multiplied at each of these steps.
 
     Raises:
         RecipeError: if `at` does not ascend, or the factor is not positive.

@@ -19,14 +19,14 @@ from quorate.core.errors import RecipeError
 def warmup(
     step: int, size: int, *, steps: int, scale: Literal["linear", "sqrt", "none"] = "linear", start: float = 1.0
 ) -> float:
-    """Return the factor of a step: a linear rise from `start` to the scaled peak, then the peak.
+    """Return the learning-rate factor of a step: a linear rise from `start` to the scaled peak, then constant.
 
     Args:
-        step: from 0.
+        step: the current step, from 0.
         size: the number of workers.
         steps: the length of the warm-up; 0 for none.
         scale: the factor at the peak: "linear": the number of workers; "sqrt": its square root; "none": 1.
-        start: the factor of step 0; 1 is the learning rate of one worker, as the source has it.
+        start: the factor at step 0; 1 is the learning rate of a single worker, as in the paper.
 
     Raises:
         RecipeError: if steps or start is negative.

@@ -1,4 +1,4 @@
-"""Optimizers that treat each parameter tensor, a layer, by itself."""
+"""A base for optimizers that update each parameter tensor (layer) separately."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor
 
 
 class ByLayer(torch.optim.Optimizer):
-    """Steps with one parameter tensor after the other."""
+    """An optimizer that steps one parameter tensor at a time, by the subclass's `_step`."""
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:

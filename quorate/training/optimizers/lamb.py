@@ -21,13 +21,12 @@ class Lamb(ByLayer):
 
     Args:
         params: the parameters to optimize.
-        lr: the learning rate, eta of the source.
+        lr: the learning rate, eta in the paper.
         betas: decay rates of the first and second moments.
-        eps: added to the square root of the second moment.
-        weight_decay: factor of the weights, decoupled from the gradient; lambda of the source.
-        limit: upper bound on the norm of the weights: phi(z) = min(z, limit). The source leaves phi open; inf makes it
-        the
-            identity.
+        eps: term added to the square root of the second moment.
+        weight_decay: weight decay, decoupled from the gradient; lambda in the paper.
+        limit: upper bound on the norm of the weights: phi(z) = min(z, limit). The paper leaves phi open; inf makes it
+            the identity.
 
     Raises:
         ValueError: if a setting is out of its range.

@@ -21,10 +21,10 @@ class Lars(ByLayer):
 
     Args:
         params: the parameters to optimize.
-        lr: the learning rate, gamma of the source.
-        momentum: decay rate of the velocity, m of the source; the velocity includes the learning rate, as there.
-        weight_decay: factor of the weights that are added to the gradient, beta of the source.
-        trust: the trust ratio, eta of the source; 0.001 is a common value, not checked in the paper.
+        lr: the learning rate, gamma in the paper.
+        momentum: decay rate of the velocity, m in the paper; as there, the velocity includes the learning rate.
+        weight_decay: factor of the weights that are added to the gradient, beta in the paper.
+        trust: the trust ratio, eta in the paper; 0.001 is a common value, not checked against the paper.
 
     Raises:
         ValueError: if a setting is out of its range.

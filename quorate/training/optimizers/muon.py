@@ -4,7 +4,7 @@ Muon steps along the orthogonalised momentum, which a Newton-Schulz iteration ap
 
 Sources: Jordan et al., "Muon: an optimizer for hidden layers in neural networks", 2024, and its code `MuonWithAuxAdam`,
 from which AdamW's settings are; Liu et al., "Muon is scalable for LLM training", arXiv 2502.16982, 2025, section 2.2,
-for the scale `match_rms_adamw`. With its defaults, the step of a matrix has the bits of `torch.optim.Muon`.
+for the scale `match_rms_adamw`. With its defaults, a matrix's step is bit-identical to `torch.optim.Muon`.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ class Muon(torch.optim.Optimizer):
     """Muon and AdamW as one optimizer.
 
     Args:
-        params: the parameters to optimize, with their names; those without names are hidden.
+        params: the parameters to optimize, with their names; unnamed matrices count as hidden layers.
         lr: the learning rate of Muon.
-        weight_decay: of all parameters, decoupled from the gradient.
+        weight_decay: weight decay of all parameters, decoupled from the gradient.
         momentum: decay rate of Muon's momentum.
-        nesterov: Nesterov's momentum instead of the heavy ball's.
-        ns_coefficients: of the polynomial of the Newton-Schulz iteration.
+        nesterov: whether to use Nesterov momentum instead of heavy-ball momentum.
+        ns_coefficients: coefficients of the Newton-Schulz polynomial.
         eps: the smallest norm that a matrix is divided by.
         ns_steps: number of Newton-Schulz iterations, below 100.
         adjust_lr_fn: factor of Muon's learning rate for a matrix of A rows and B columns. "original", the default:
             max(1, A / B) ** 0.5, where learning rates are near 0.02; "match_rms_adamw": 0.2 max(A, B) ** 0.5, where
             AdamW's learning rate fits.
-        ns_dtype: in which the iteration computes. On processors without instructions for bfloat16, float32 takes a
+        ns_dtype: dtype of the Newton-Schulz iteration. On processors without bfloat16 instructions, float32 takes a
             thirtieth of the time.
         adamw_lr: the learning rate of AdamW; None: `lr` if `adjust_lr_fn` is "match_rms_adamw", otherwise 0.0003.
         adamw_betas: decay rates of AdamW's moments.
-        adamw: names of further modules whose matrices are not hidden, e.g. "readout" or "out*". Known are "*embed*",
-            "wte", "wpe", "head", "lm_head", "classifier", "score" and "scores". Parameters that are no matrices always
-            belong to AdamW.
+        adamw: names of further modules whose matrices AdamW updates, e.g. "readout" or "out*", in addition to
+            "*embed*", "wte", "wpe", "head", "lm_head", "classifier", "score" and "scores". Parameters that are not
+            matrices always use AdamW.
 
     Raises:
         ValueError: if a setting is out of its range.
@@ -130,12 +130,12 @@ class Muon(torch.optim.Optimizer):
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:
-    """Return whether a pattern fits a module in the name of a parameter."""
+    """Return whether any module name in a parameter's dotted name matches one of the glob patterns."""
     return any(fnmatchcase(module, pattern) for module in name.split(".")[:-1] for pattern in patterns)
 
 
 def orthogonalised(matrix: Tensor, coefficients: tuple[float, float, float], steps: int, eps: float) -> Tensor:
-    """Return U S V^T for a matrix U D V^T, where S is between about 0.7 and 1.2; the matrix is overwritten."""
+    """Orthogonalise U D V^T by Newton-Schulz, overwriting it: return U S V^T with S between about 0.7 and 1.2."""
     a, b, c = coefficients
     wide = matrix.T if len(matrix) > matrix.shape[1] else matrix
     wide.div_(wide.norm().clamp(min=eps))

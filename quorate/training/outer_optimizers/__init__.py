@@ -28,20 +28,20 @@ class OuterOptimizer(Protocol):
         """Step once, in place: the parameters and the tensors of the state are written to and returned.
 
         Args:
-            parameters: (d,), donated.
-            pseudo_gradient: (d,), read-only.
-            state: donated.
+            parameters: the flat parameters (d,), donated.
+            pseudo_gradient: the parameters before the round minus the workers' mean after it, (d,); read-only.
+            state: the optimizer's state, donated.
         """
 
 
 def outer_step(
     optimizer: OuterOptimizer, parameters: Tensor, pseudo_gradient: Tensor, state: Tree, buffers: int
 ) -> tuple[Tensor, Tree]:
-    """Step once, in place; see `OuterOptimizer.step`.
+    """Apply an outer optimizer's step in place, but set buffers to the plain average; see `OuterOptimizer.step`.
 
     Args:
-        buffers: number of last entries that are a model's buffers, such as running statistics: they become the plain
-            average, without momentum or learning rate.
+        buffers: number of trailing entries that are a model's buffers, such as running statistics; they get no momentum
+            or learning rate.
     """
     if not buffers:
         return optimizer.step(parameters, pseudo_gradient, state)
@@ -60,4 +60,4 @@ def require_positive(name: str, value: float, example: float) -> None:
 def require_share(name: str, value: float, example: float) -> None:
     """Raise RecipeError unless a setting is in [0, 1)."""
     if not 0 <= value < 1:
-        raise RecipeError(f"`{name}` is in [0, 1); got {value}", f"{name} = {example}")
+        raise RecipeError(f"`{name}` must be in [0, 1); got {value}", f"{name} = {example}")

@@ -17,12 +17,12 @@ from quorate.training.outer_optimizers import require_positive, require_share
 
 @dataclass(frozen=True)
 class Adagrad:
-    """m / (sqrt(v) + adaptivity), where v is the sum of the squared pseudo-gradients.
+    """FedAdagrad: step by m / (sqrt(v) + adaptivity), where v is the sum of the squared pseudo-gradients.
 
     Args:
-        lr: the learning rate, eta of the source.
+        lr: the learning rate, eta in the paper.
         beta1: decay rate of the first moment m.
-        adaptivity: added to the square root of v, positive; tau of the source. v starts at its square.
+        adaptivity: positive term added to the square root of v, tau in the paper; v starts at its square.
 
     Raises:
         RecipeError: if a setting is out of its range.

@@ -17,13 +17,13 @@ from quorate.training.outer_optimizers import require_positive, require_share
 
 @dataclass(frozen=True)
 class Adam:
-    """m / (sqrt(v) + adaptivity), where v is the moving average of the squared pseudo-gradients.
+    """FedAdam: step by m / (sqrt(v) + adaptivity), where v is the moving average of the squared pseudo-gradients.
 
     Args:
-        lr: the learning rate, eta of the source.
+        lr: the learning rate, eta in the paper.
         beta1: decay rate of the first moment m.
         beta2: decay rate of the second moment v.
-        adaptivity: added to the square root of v, positive; tau of the source. v starts at its square.
+        adaptivity: positive term added to the square root of v, tau in the paper; v starts at its square.
 
     Raises:
         RecipeError: if a setting is out of its range.

@@ -23,7 +23,7 @@ class Momentum:
     Args:
         lr: the learning rate.
         momentum: decay rate of the velocity b, from 0 to below 1.
-        nesterov: Nesterov's momentum instead of the heavy ball's.
+        nesterov: whether to use Nesterov momentum instead of heavy-ball momentum.
 
     Raises:
         RecipeError: if lr is not positive, or momentum not in [0, 1).

@@ -15,13 +15,13 @@ from quorate.training.outer_optimizers.adam import Adam
 
 @dataclass(frozen=True)
 class Yogi(Adam):
-    """m / (sqrt(v) + adaptivity), where v moves towards the squared pseudo-gradient g^2 by (1 - beta2) g^2.
+    """FedYogi: step by m / (sqrt(v) + adaptivity); v moves towards the squared pseudo-gradient by (1 - beta2) g^2.
 
     Args:
-        lr: the learning rate, eta of the source.
+        lr: the learning rate, eta in the paper.
         beta1: decay rate of the first moment m.
         beta2: decay rate of the second moment v.
-        adaptivity: added to the square root of v, positive; tau of the source. v starts at its square.
+        adaptivity: positive term added to the square root of v, tau in the paper; v starts at its square.
 
     Raises:
         RecipeError: if a setting is out of its range.

@@ -18,7 +18,7 @@ from quorate.core.trees import Tree, leaf
 Rule = Callable[[int], bool]
 
 Need = Literal["variance", "control"]
-"""What a `StatefulPeriod` needs to have measured; see `Statistics`."""
+"""The measurements that a `StatefulPeriod` can request; see `Statistics`."""
 
 
 @dataclass(frozen=True)
@@ -26,18 +26,19 @@ class Statistics:
     """Measurements at a synchronisation, bitwise equal on all workers.
 
     Args:
-        step: steps done, from 1.
+        step: number of completed steps, from 1.
         steps: total number of steps of the run.
-        learning_rate: of the last step.
+        learning_rate: the learning rate of the last step.
         variance: the weighted mean over workers of |w_i - mean|^2, before they were averaged. Need: `variance`.
-        lipschitz: rho, of the loss: |F_i(w_i) - F_i(mean)| / |w_i - mean|. Need: `control`.
-        smoothness: beta, of the loss: |grad F_i(w_i) - grad F_i(mean)| / |w_i - mean|. Need: `control`.
-        divergence: delta, of the gradients: |grad F_i(mean) - mean of these|. Need: `control`. All three are weighted
-            means over workers.
-        step_seconds: of one local step on the slowest worker. Need: `control`.
-        sync_seconds: of this synchronisation, with the measurements, without waiting for the slowest worker. Need:
+        lipschitz: rho, the Lipschitz estimate of the loss: |F_i(w_i) - F_i(mean)| / |w_i - mean|. Need: `control`.
+        smoothness: beta, the smoothness estimate of the loss: |grad F_i(w_i) - grad F_i(mean)| / |w_i - mean|. Need:
             `control`.
-        sync_bytes: of the messages that one worker sends in a synchronisation, with the measurements. Need: `control`.
+        divergence: delta, the divergence of the gradients: |grad F_i(mean) - mean of these|. Need: `control`. All three
+            are weighted means over workers.
+        step_seconds: duration of one local step on the slowest worker. Need: `control`.
+        sync_seconds: duration of this synchronisation, including the measurements but not the wait for the slowest
+            worker. Need: `control`.
+        sync_bytes: bytes that one worker sends in a synchronisation, including the measurements. Need: `control`.
     """
 
     step: int
@@ -54,7 +55,7 @@ class Statistics:
 
 @runtime_checkable
 class StatefulPeriod(Protocol):
-    """An adaptive period; its state is a tree of tensors without dimensions."""
+    """An adaptive synchronisation period; its state is a tree of scalar tensors."""
 
     needs: ClassVar[frozenset[Need]]
 
@@ -101,10 +102,10 @@ class FixedPeriod:
 
 
 def stateful(period: Period) -> StatefulPeriod:
-    """Return a period of either kind as a `StatefulPeriod`."""
+    """Return a period as a `StatefulPeriod`, wrapping a fixed rule if necessary."""
     return period if isinstance(period, StatefulPeriod) else FixedPeriod(period)
 
 
 def scalar(state: Tree, name: str) -> float:
-    """Return a scalar of a state."""
+    """Return the named scalar tensor of a state as a float."""
     return float(leaf(state, name))

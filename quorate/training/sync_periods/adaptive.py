@@ -29,10 +29,11 @@ class Adaptive:
     """Adapt the period to the variance of the parameters across workers.
 
     Args:
-        initial: the first period.
-        sampling: the share of the run's steps in which the usual variance is estimated.
-        low: the period grows if the variance, over the learning rate, is below so many times the usual one.
-        high: the period shrinks if it is above so many times the usual one.
+        initial: the first period, in steps.
+        sampling: the initial fraction of the run's steps in which the typical variance is estimated.
+        low: the period grows if the variance divided by the learning rate falls below this multiple of its typical
+            value.
+        high: the period shrinks if that ratio exceeds this multiple of its typical value.
 
     Raises:
         RecipeError: if a value is out of its range.
@@ -48,7 +49,9 @@ class Adaptive:
         if self.initial < 1:
             raise RecipeError(f"`initial` is the first period in steps, at least 1; got {self.initial}", "initial = 4")
         if not 0 <= self.sampling <= 1:
-            raise RecipeError(f"`sampling` is a share of the steps, in [0, 1]; got {self.sampling}", "sampling = 0.25")
+            raise RecipeError(
+                f"`sampling` is a fraction of the steps, in [0, 1]; got {self.sampling}", "sampling = 0.25"
+            )
         if not 0 <= self.low <= self.high:
             raise RecipeError(
                 f"`low` and `high` bound the variance, 0 <= low <= high; got {self.low} and {self.high}",
@@ -62,7 +65,7 @@ class Adaptive:
         return step - scalar(state, "last") >= scalar(state, "period")
 
     def next(self, state: Tree, statistics: Statistics) -> Tree:
-        """Update the estimate of C, or change the period by at most one."""
+        """Early in the run, update the typical variance per learning rate; later, change the period by at most one."""
         period, mean, count = int(scalar(state, "period")), scalar(state, "mean"), int(scalar(state, "count"))
         variance, rate = statistics.variance, statistics.learning_rate
         if count == 0 or statistics.step < self.sampling * statistics.steps:

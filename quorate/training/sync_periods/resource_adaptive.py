@@ -63,7 +63,7 @@ class ResourceAdaptive:
         if self.seconds == self.bytes == inf:
             raise RecipeError("resource_adaptive needs a budget", "seconds = 60")
         if not self.phi > 0:
-            raise RecipeError(f"`phi` is positive; got {self.phi}", "phi = 0.025")
+            raise RecipeError(f"`phi` must be positive; got {self.phi}", "phi = 0.025")
         if self.longest < 1:
             raise RecipeError(f"`longest` is a number of steps, at least 1; got {self.longest}", "longest = 100")
         if not 0 <= self.smoothing < 1:
@@ -124,10 +124,10 @@ def control_objective(
     smoothness: float,
     divergence: float,
 ) -> Tensor:
-    """Return an upper bound on the final distance of the loss from its optimum, for each of several periods.
+    """Return an upper bound on the final optimality gap of the loss, for each candidate period.
 
     Args:
-        periods: (k,), float64.
+        periods: the candidate periods (k,), float64.
         costs: (cost of a local step, cost of a synchronisation, budget) per resource.
         learning_rate: eta.
         lipschitz, smoothness, divergence: rho, beta and delta, see `Statistics`.
@@ -150,7 +150,7 @@ def control_objective(
 
 
 def _affordable_steps(step: float, sync: float, rest: float) -> int:
-    """Return the number of local steps that, with one synchronisation, fit into the rest of a budget."""
+    """Return how many local steps, plus one synchronisation, fit into the remaining budget."""
     if rest < sync or rest <= 0:
         return 0
     return int(min((rest - sync) / step, 1e9)) if step > 0 else 10**9

@@ -28,4 +28,4 @@ def test_the_defaults_are_those_of_diloco():
 def test_a_momentum_of_one_is_refused():
     with pytest.raises(RecipeError) as error:
         Momentum(momentum=1.0)
-    assert str(error.value) == "`momentum` is in [0, 1); got 1.0\nhint: momentum = 0.9"
+    assert str(error.value) == "`momentum` must be in [0, 1); got 1.0\nhint: momentum = 0.9"

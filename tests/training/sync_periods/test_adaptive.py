@@ -96,7 +96,7 @@ def test_measuring_costs_one_number_per_synchronisation():
     ("wrong", "says"),
     [
         ({"initial": 0}, "`initial` is the first period in steps, at least 1; got 0"),
-        ({"sampling": 1.5}, r"`sampling` is a share of the steps, in \[0, 1\]; got 1.5"),
+        ({"sampling": 1.5}, r"`sampling` is a fraction of the steps, in \[0, 1\]; got 1.5"),
         ({"low": 2.0}, "`low` and `high` bound the variance, 0 <= low <= high; got 2.0 and 1.3"),
         ({"low": -1.0}, "`low` and `high`"),
     ],

@@ -139,7 +139,7 @@ def test_measures_agree_with_the_definitions():
         ({}, "resource_adaptive needs a budget\nhint: seconds = 60"),
         ({"seconds": 0.0}, "a budget must be positive; got 0.0 seconds"),
         ({"bytes": -1.0}, "a budget must be positive"),
-        ({"seconds": 1.0, "phi": 0.0}, "`phi` is positive; got 0.0"),
+        ({"seconds": 1.0, "phi": 0.0}, "`phi` must be positive; got 0.0"),
         ({"seconds": 1.0, "longest": 0}, "`longest` is a number of steps, at least 1; got 0"),
         ({"seconds": 1.0, "smoothing": 1.0}, "`smoothing` is a weight in"),
     ],
