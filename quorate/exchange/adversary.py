@@ -1,4 +1,4 @@
-"""The Byzantine workers of a simulated attack, as exchanges and programs see them; `quorate.attacks` has them."""
+"""The interface of a simulated attack's Byzantine workers, for exchanges and programs; see `quorate.attacks`."""
 
 from __future__ import annotations
 
@@ -35,35 +35,35 @@ class Adversary(Protocol):
         """Whether the attack replaces training data."""
 
     def with_trainers(self, trainers: int) -> Adversary:
-        """Return the adversary of a run in which so many ranks train."""
+        """Return the adversary for a run in which `trainers` ranks train."""
 
     def poison(self, training: Any) -> None:
-        """Give malicious workers the data of the attack, if it replaces any."""
+        """Give the Byzantine workers the attack's poisoned data, if the attack replaces any."""
 
     @property
     def deviates(self) -> bool:
-        """Whether it is an attack by clients of a federation, which deviate from the algorithm."""
+        """Whether the attack is one in which a federation's clients deviate from the algorithm."""
 
     @property
     def resample_each_step(self) -> bool:
-        """Whether other workers are Byzantine in every step."""
+        """Whether the Byzantine workers are drawn anew in every step."""
 
     @property
     def knowledge(self) -> str:
-        """ "own": each attacker knows its own update; "all": the attackers know all honest updates."""
+        """The updates that the attackers know: "own" for only their own, "all" for all honest updates."""
 
     @property
     def forges(self) -> bool:
         """Whether the attack forges updates."""
 
     def byzantine(self, step: int, size: int) -> tuple[int, ...]:
-        """Return the ranks of the Byzantine workers in a step, of `size` workers."""
+        """Return the ranks of the Byzantine workers in a step, in a run of `size` workers."""
 
     def injects_at_aggregation(self, coded: bool) -> bool:
         """Return whether forged updates are injected at aggregation, after decoding, instead of being sent.
 
         Args:
-            coded: updates are encoded by codecs.
+            coded: whether updates are encoded by codecs.
         """
 
     def forged(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
@@ -81,11 +81,11 @@ class Adversary(Protocol):
         """Replace the attackers' updates by forged ones.
 
         Args:
-            updates: (d,) each.
+            updates: the workers' updates, (d,) each.
             ranks: the workers that the updates are from.
-            last: (d,), the previous round's aggregate.
+            last: the previous round's aggregate, (d,).
             peer: the worker that aggregates, in peer-to-peer training.
 
         Returns:
-            The updates, and the positions of those that were sent at all.
+            The updates, and the positions of those that were actually sent.
         """

@@ -1,6 +1,6 @@
 """Aggregation of decoded updates: pre-aggregators, then an aggregator, and outlier scores of the workers.
 
-In a run under attack, the updates of Byzantine workers that know all others' are forged here.
+In a run under attack, this is where the updates of omniscient Byzantine workers are forged.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class PreAggregatedRule:
         return frozenset().union(*(runtime_arguments(each) for each in (*self.before, self.aggregator)))
 
     def max_f(self, n: int) -> int:
-        """Return how many Byzantine updates of n the aggregator tolerates; each spoils one row of its input."""
+        """Return how many of n updates may be Byzantine; each can corrupt one row of the aggregator's input."""
         for each in self.before:
             rows = rows_after(each, n)
             n = n if rows is None else rows
@@ -75,7 +75,7 @@ class PreAggregatedRule:
 
     @property
     def trusts(self) -> str | None:
-        """The keyword argument that holds the row which the aggregator trusts."""
+        """The name of the aggregator's keyword argument that holds the index of the trusted update."""
         return trusted_argument(self.aggregator)
 
     @property
@@ -93,7 +93,7 @@ class PreAggregatedRule:
 
 
 def _arguments(rule: Any, given: dict[str, Any]) -> dict[str, Any]:
-    """Return those arguments that a rule has declared."""
+    """Select from `given` the per-round keyword arguments that a rule has declared."""
     return {name: given[name] for name in runtime_arguments(rule)}
 
 
@@ -109,15 +109,15 @@ def combine(
     adversary: Adversary | None = None,
     on_scores: Callable[[OutlierScores], None] | None = None,
 ) -> Tensor:
-    """Aggregate updates (d,) of some workers into one (d,).
+    """Aggregate some workers' updates (d,) into one (d,), after injecting an adversary's forged updates, if any.
 
     Args:
         ranks: the workers that the updates are from.
-        last: (d,), the last aggregate; in peer-to-peer training, the aggregating worker's own parameters; None: there
-            is none.
-        peer: in peer-to-peer training, the worker that aggregates.
-        adversary: forges the updates of some workers.
-        on_scores: receives each worker's outlier score.
+        last: the previous aggregate (d,); in peer-to-peer training, the aggregating worker's own parameters; None if
+            there is none.
+        peer: the rank of the aggregating worker, in peer-to-peer training.
+        adversary: the attack that forges the updates of some workers.
+        on_scores: a callback that receives the workers' outlier scores.
     """
     if peer is not None and peer in ranks:
         aggregator = trusting(aggregator, ranks.index(peer))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from quorate.exchange.codec_choice import CodecCost, LinkModel
 
 BucketPlan = tuple[int, ...]
-"""For each bucket, the position of its candidate, from the least to the most lossy."""
+"""For each bucket, the index of its codec among the candidates, which are ordered from least to most lossy."""
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class StepProfile:
         ready: seconds within the backward pass after which each bucket is complete, in their order.
         backward: seconds of the backward pass.
         rest: seconds of the rest of the step.
-        costs: by bucket and candidate, the cost of its messages; None if it can't be used.
+        costs: the cost of the messages, by bucket and candidate codec; None if the candidate can't be used.
     """
 
     ready: tuple[float, ...]
@@ -34,7 +34,7 @@ class StepProfile:
     costs: tuple[tuple[CodecCost | None, ...], ...]
 
     def step(self, plan: BucketPlan, link: LinkModel) -> float:
-        """Return the seconds of a whole step; inf if the plan has a candidate that can't be used."""
+        """Predict the seconds of a whole step with a plan's codecs on a link; inf if a codec can't be used."""
         late, queue = 0.0, list[tuple[float, int, int]]()
         chosen = [costs[place] for costs, place in zip(self.costs, plan, strict=True)]
         if None in chosen:
@@ -63,10 +63,12 @@ class StepProfile:
 
 
 def plan(profile: StepProfile, link: LinkModel, fraction: float = 0.05) -> BucketPlan:
-    """Return a plan whose step is at most `fraction` longer than computation alone, or than the fastest plan found.
+    """Choose a codec for each bucket, as lossless as the time budget allows.
+
+    A step may take at most `fraction` longer than computation alone, or than with the fastest plan found.
 
     Returns:
-        No plan with one candidate for all buckets is faster by more than that fraction.
+        The plan. No plan with a single codec for all buckets is faster by more than that fraction.
     """
     starts, seconds = uniform(profile), _seconds(profile, link)
     plans = [_quickened(start, profile, link, fraction) for start in {starts[0], min(starts, key=seconds)}]
@@ -76,22 +78,23 @@ def plan(profile: StepProfile, link: LinkModel, fraction: float = 0.05) -> Bucke
 
 
 def uniform(profile: StepProfile) -> list[BucketPlan]:
-    """Return the plans with one candidate for all buckets, from the least lossy."""
+    """Return the plans that use one codec for all buckets, from least to most lossy."""
     return [(place,) * len(profile.ready) for place in range(len(profile.costs[0]))]
 
 
 def lossiness(plan: BucketPlan, profile: StepProfile) -> float:
-    """Return a number by which plans can be ordered: the mean position of their candidates, weighted by entries."""
+    """Score how lossy a plan is: the mean index of its candidate codecs, weighted by bucket size."""
     weights = [max(cost.bytes for cost in costs if cost is not None) for costs in profile.costs]
     return sum(place * weight for place, weight in zip(plan, weights, strict=True)) / (sum(weights) or 1.0)
 
 
 def _seconds(profile: StepProfile, link: LinkModel) -> Callable[[BucketPlan], float]:
+    """Return a function that predicts the seconds of a step for a plan."""
     return lambda plan: profile.step(plan, link)
 
 
 def _changes(plan: BucketPlan, profile: StepProfile, lossier: bool) -> Iterator[BucketPlan]:
-    """Yield the plans that differ in one bucket, the least lossy changes first."""
+    """Yield the plans in which one bucket has a lossier codec, or a less lossy one; the least lossy come first."""
     for bucket, place in enumerate(plan):
         others = range(place + 1, len(profile.costs[bucket])) if lossier else range(place)
         for other in others:
@@ -99,7 +102,7 @@ def _changes(plan: BucketPlan, profile: StepProfile, lossier: bool) -> Iterator[
 
 
 def _quickened(plan: BucketPlan, profile: StepProfile, link: LinkModel, fraction: float) -> BucketPlan:
-    """Make buckets lossier, one after another, as long as that saves time that is needed."""
+    """Greedily make buckets lossier until a step is within `fraction` of the compute time, or no change helps."""
     taken = profile.step(plan, link)
     while taken > (1 + fraction) * profile.compute:
         best = min(_changes(plan, profile, True), key=_seconds(profile, link), default=plan)

@@ -1,7 +1,7 @@
 """The candidates of the codec `adaptive`, from the least to the most lossy, and the measured cost of their messages.
 
-A candidate is "dense", or the name of a codec, with a number for its first setting if it has one: "sampled_k 0.01". A
-biased codec is put inside `error_feedback`, unless it keeps a residual itself or loses only rounding.
+A candidate is "dense" or a codec's name, optionally with a number for its first setting: "sampled_k 0.01". A biased
+codec is wrapped in `error_feedback`, unless it keeps a residual itself or only rounds.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _NOT_ALONE = ("adaptive", "error_feedback")
 
 
 def codec_of(candidate: str) -> Codec:
-    """Return a candidate's codec.
+    """Build the codec that a candidate string such as "sampled_k 0.01" names, with error feedback if it is biased.
 
     Raises:
-        RecipeError: if there is none of that name, or its setting can't be the number that is given.
+        RecipeError: if there is no codec of that name, or the number is not valid for its first setting.
     """
     name, *numbers = candidate.split() or [""]
     if name == DENSE and not numbers:
@@ -48,7 +48,7 @@ def codec_of(candidate: str) -> Codec:
         except (ValueError, IndexError) as error:
             raise RecipeError(
                 f"`adaptive` can't read the candidate `{candidate}`",
-                'a codec and a number at most, e.g. "sampled_k 0.01"',
+                'write a codec and at most one number, e.g. "sampled_k 0.01"',
             ) from error
     codec: Codec = registry.build("codec", table)
     plain = codec.unbiased or name in _ROUNDING or isinstance(codec, CollectiveCodec)
@@ -56,13 +56,13 @@ def codec_of(candidate: str) -> Codec:
 
 
 def measured_cost(codec: Codec, update: Tensor, size: int, *, summed: bool, repeats: int = 3) -> CodecCost:
-    """Encode an update as one of several workers does, decode what the worker would receive, and measure the time.
+    """Measure a codec's message sizes and its encoding and decoding times, as one of `size` workers would see them.
 
     Args:
-        update: (d,), not written to.
+        update: a sample update (d,); it is not modified.
         size: n, the number of workers.
-        summed: messages are summed by an all-reduce, so that only the sum is decoded.
-        repeats: of which the fastest counts, after one that warms up.
+        summed: whether messages are summed by an all-reduce, so that only the sum is decoded.
+        repeats: the number of timed repetitions after one warm-up; the fastest counts.
 
     Raises:
         QuorateError: if the codec can't encode this update.

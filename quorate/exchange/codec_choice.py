@@ -1,7 +1,7 @@
-"""The choice of the codec `adaptive`: the least lossy codec whose messages take next to no time beside the computation.
+"""How `adaptive` chooses a codec: the least lossy one whose messages add little to the computation time.
 
-The time of each candidate is predicted from the link, the bytes of its messages and the time of encoding and decoding.
-The choice depends on nothing but these numbers, and states its reason.
+The time of each candidate is predicted from the link, the bytes of its messages, and the time of encoding and decoding.
+The choice depends only on these numbers, and comes with its reason.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Way = Literal["backend", "direct", "gather"]
 
 @dataclass(frozen=True)
 class LinkModel:
-    """How long messages take between workers, if every link is as slow as the slowest.
+    """A cost model for messages between workers, which assumes that every link is as slow as the slowest.
 
     Args:
         size: n, the number of workers.
@@ -40,7 +40,7 @@ class LinkModel:
     def described(
         cls, size: int, latency: float, rate: float, transport: Literal["ideal", "gloo"] = "ideal"
     ) -> LinkModel:
-        """Return the link of a described cluster.
+        """Build the link model from a cluster's stated latency and bandwidth, instead of from measurements.
 
         Args:
             latency: seconds one way between two workers.
@@ -54,37 +54,37 @@ class LinkModel:
         return cls(size, rate, (2 * hops + 1) * latency, latency + 0.5e-3)
 
     def summed(self, bytes: float) -> tuple[float, Way]:
-        """Return the seconds of an all-reduce of so many bytes, and the faster algorithm."""
+        """Return the seconds of an all-reduce of `bytes` bytes, and the faster algorithm, "direct" or "backend"."""
         ring = self.all_reduce + self.occupied(bytes, "backend")
         direct = self.all_gather + self.occupied(bytes, "direct")
         return (direct, "direct") if direct < ring else (ring, "backend")
 
     def gathered(self, bytes: float, equal_length: bool = False) -> float:
-        """Return the seconds of an all-gather of messages of so many bytes each.
+        """Return the seconds of an all-gather in which each worker's message has `bytes` bytes.
 
         Args:
-            equal_length: the messages of all workers are equally long; many workers pass such ones on in a ring, which
-                has half the hops of an all-reduce.
+            equal_length: whether all workers' messages have the same length; with many workers, such messages travel in
+                a ring, with half the hops of an all-reduce.
         """
         in_ring = equal_length and self.size > MAX_FULL_MESH
         return (self.all_reduce / 2 if in_ring else self.all_gather) + self.occupied(bytes, "gather")
 
     def occupied(self, bytes: float, way: Way) -> float:
-        """Return for how many seconds of the above a worker's link is busy."""
+        """Return the seconds for which a collective of `bytes` bytes keeps a worker's link busy, without latency."""
         times = 2 * (self.size - 1) / self.size if way == "backend" else self.size - 1
         return times * bytes / self.rate
 
 
 @dataclass(frozen=True)
 class CodecCost:
-    """The cost of one update with a candidate.
+    """The cost of sending one update with a candidate codec.
 
     Args:
         sizes: bytes that a worker sends in each collective, one after the other.
-        encode: seconds.
-        decode: seconds, for the messages of all workers.
-        summed: messages are summed by an all-reduce.
-        equal_length: the messages of all workers are equally long.
+        encode: seconds to encode the update.
+        decode: seconds to decode the messages of all workers.
+        summed: whether messages are summed by an all-reduce.
+        equal_length: whether all workers' messages have the same length.
     """
 
     sizes: tuple[float, ...]
@@ -99,7 +99,9 @@ class CodecCost:
         return sum(self.sizes)
 
     def travel(self, link: LinkModel) -> tuple[float, Way]:
-        """Return the seconds of all collectives, without encoding, and the best algorithm for the longest message."""
+        """Predict the network time of all collectives, without coding; also return the best algorithm for the
+        largest.
+        """
         if link.size == 1:
             return 0.0, "backend" if self.summed else "gather"
         if not self.summed:
@@ -111,13 +113,13 @@ class CodecCost:
 
 @dataclass(frozen=True)
 class Row:
-    """The prediction for one candidate.
+    """The predicted cost of one candidate codec, as a row of the printed table.
 
     Args:
-        bytes: of a worker's messages; 0 if it can't be used.
+        bytes: the size of a worker's messages; 0 if the candidate can't be used.
         coding: seconds of encoding and decoding.
-        seconds: of the whole exchange, coding included; inf if it can't be used.
-        verdict: the reason why it was chosen, or not.
+        seconds: the duration of the whole exchange, coding included; inf if the candidate can't be used.
+        verdict: the reason why the candidate was or was not chosen.
     """
 
     name: str
@@ -133,7 +135,7 @@ class Choice:
     """The chosen candidate, and the reason.
 
     Args:
-        name: as it stands in the list of candidates.
+        name: the candidate's name, as in the list of candidates.
         because: the reason, a sentence.
         rows: all candidates, in their order.
     """
@@ -144,16 +146,16 @@ class Choice:
     rows: tuple[Row, ...] = ()
 
     def facts(self) -> dict[str, Any]:
-        """Return the JSON value that the run's folder keeps."""
+        """Serialize the choice as the JSON value that is stored in the run folder."""
         rows = [[row.name, row.way, row.bytes, row.coding, str(row.seconds), row.verdict] for row in self.rows]
         return {"name": self.name, "way": self.way, "because": self.because, "rows": rows}
 
     @classmethod
     def of(cls, facts: Mapping[str, Any]) -> Choice:
-        """Read the result of `facts`.
+        """Restore a choice from the JSON value that `facts` returns.
 
         Raises:
-            RunError: if it is something else.
+            RunError: if the value is malformed.
         """
         try:
             rows = tuple(
@@ -185,16 +187,16 @@ HEADINGS = ("candidate", "message", "coding", "exchange", "by", "result")
 def choose(
     candidates: Mapping[str, CodecCost | str], link: LinkModel, compute: float, fraction: float = 0.05
 ) -> Choice:
-    """Choose the first candidate that makes a step hardly longer, or else hardly longer than the fastest one does.
+    """Choose the least lossy codec that is fast enough, relative to the computation or to the fastest candidate.
 
-    A candidate is good enough if its exchange takes at most `fraction` of the computation, or if a step with it is at
+    A candidate is fast enough if its exchange takes at most `fraction` of the computation, or if a step with it is at
     most `fraction` longer than with the fastest one. So more computation never makes the choice lossier, and neither
     does a faster link where the exchange takes no more than its fraction.
 
     Args:
-        candidates: from the least to the most lossy; instead of a cost, the reason why one can't be used.
+        candidates: each candidate's cost, or the reason why it can't be used, ordered from least to most lossy.
         compute: seconds that a worker computes between two exchanges, while nothing is sent.
-        fraction: of the computation, or of a step.
+        fraction: the tolerated overhead, as a fraction of the computation or of a step.
 
     Raises:
         RunError: if no candidate can be used.
@@ -223,14 +225,17 @@ def choose(
 
 
 def _coding(cost: CodecCost | str) -> float:
+    """Return a candidate's seconds of encoding plus decoding; inf if it can't be used."""
     return cost.encode + cost.decode if isinstance(cost, CodecCost) else inf
 
 
 def _why_not(cost: CodecCost | str) -> str:
+    """Return the reason why a candidate can't be used."""
     return cost if isinstance(cost, str) else "there are no point-to-point connections"
 
 
 def _because(first: bool, link: LinkModel, taken: float, compute: float, fraction: float) -> str:
+    """Return the sentence that explains why the chosen codec is fast enough; `first` if it is the least lossy."""
     if link.size == 1:
         return "a single worker sends nothing"
     least = "it is the least lossy, and " if first else ""

@@ -1,6 +1,7 @@
-"""How long codecs take to encode and decode an update: a + b n seconds, for n entries.
+"""A model of how long codecs take to encode and decode an update: a + b n seconds for n entries.
 
-The numbers are those of one core of an AMD EPYC server. [cluster] says how many times as long its machines take.
+The constants were measured on one core of an AMD EPYC server. [cluster] gives the slowdown of its machines relative to
+that.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from quorate.exchange.codecs.identity import Identity
 
 
 class Seconds(NamedTuple):
-    """The seconds of a call, and those that each entry adds."""
+    """A linear time model: seconds per call, plus seconds per entry."""
 
     call: float
     entry: float
 
     def of(self, entries: int) -> float:
-        """Return the seconds for so many entries."""
+        """Return the seconds of one call on the given number of entries."""
         return self.call + self.entry * entries
 
 
@@ -58,7 +59,7 @@ _RESIDUAL = Seconds(30e-6, 1.0e-9)  # of a codec around another one, such as err
 
 @lru_cache(maxsize=256)
 def encoding_seconds(codec: Codec, d: int) -> float:
-    """Return the seconds of encoding an update of shape (d,); a codec with collectives of its own also decodes it."""
+    """Estimate the seconds to encode an update of d entries; for a collective codec, this includes decoding."""
     around, inner = _unwrapped(codec)
     taken = sum(_ENCODING.get(_name(part), _OTHERS).of(entries) for part, entries, _ in _parts(inner, d))
     return around * _RESIDUAL.of(d) + taken
@@ -75,7 +76,7 @@ def decoding_seconds(codec: Codec, d: int) -> float:
 
 
 def _unwrapped(codec: Any) -> tuple[int, Codec]:
-    """Return how many codecs stand around another one, and the innermost."""
+    """Return the number of wrappers, such as `error_feedback`, around a codec, and the innermost codec."""
     around = 0
     while hasattr(codec, "codec"):
         around, codec = around + 1, codec.codec
@@ -83,7 +84,7 @@ def _unwrapped(codec: Any) -> tuple[int, Codec]:
 
 
 def _parts(codec: Codec, d: int) -> Iterator[tuple[Codec, int, int]]:
-    """Yield the codecs of a chain, the entries that each is given, and those of the head that it emits."""
+    """Yield (codec, input entries, output head entries) for each codec of a chain, skipping `Identity`."""
     like = torch.empty(d, device="meta")
     for part in codec.parts if isinstance(codec, Chain) else (codec,):
         emitted = part.emits(like)[0]
@@ -93,5 +94,5 @@ def _parts(codec: Codec, d: int) -> Iterator[tuple[Codec, int, int]]:
 
 
 def _name(codec: Codec) -> str:
-    """Return a codec's name in recipes; of a user's own, which has none, that of its module."""
+    """Return a built-in codec's name in recipes, or the module name of a user's own codec."""
     return type(codec).__module__.removeprefix("quorate.exchange.codecs.")

@@ -34,8 +34,8 @@ class MessageCost(NamedTuple):
 
     Args:
         update: bytes of the update.
-        messages: bytes of the message in each collective; of most codecs, there is one.
-        exact: it is the same for all updates; otherwise it was counted on one with a normal distribution.
+        messages: bytes of the message in each collective; most codecs have only one.
+        exact: whether the size is the same for all updates; otherwise it was measured on a normally distributed update.
         state: bytes that the codec keeps for the next update.
         load: the size of the messages of a sparse collective; None if nothing is sparse.
     """
@@ -58,8 +58,8 @@ class EqualLinks(NamedTuple):
     Args:
         latency: seconds one way.
         rate: bytes per second.
-        gloo: the transport is gloo.
-        cluster: the links as they are, for a collective that makes use of faster ones.
+        gloo: whether the transport is gloo.
+        cluster: the actual links, for a collective that makes use of the faster ones.
     """
 
     n: int
@@ -69,7 +69,7 @@ class EqualLinks(NamedTuple):
     cluster: Cluster | None = None
 
     def all_reduce(self, name: str, collective: Any, count: float) -> float | None:
-        """Return the seconds of a collective on so many bytes; None if it states no cost."""
+        """Predict the seconds of a collective on `count` bytes; None if it has no cost function."""
         if name == "load_balanced" and self.cluster is not None:
             return load_balanced.seconds(self.cluster, self.n, count)
         if self.gloo and name in registry.names("collective"):
@@ -93,7 +93,7 @@ class EqualLinks(NamedTuple):
 
 
 class _Row(NamedTuple):
-    """An algorithm, its seconds by size, and, if it chooses among others, the choice for each size."""
+    """A table row: an algorithm, its seconds for each update size, and for `auto` its choice at each size."""
 
     label: str
     seconds: list[float | None]
@@ -101,7 +101,7 @@ class _Row(NamedTuple):
 
 
 def equal_links(cluster: Cluster, n: int) -> tuple[float, float]:
-    """Return seconds one way between the two most distant workers, and the bytes per second of the slowest link."""
+    """Return a cluster's worst case: one-way latency between the most distant workers, and the slowest link's rate."""
     latency = 2 * max(cluster.of(rank, "latency") for rank in range(n))
     rate = min(cluster.of(rank, link) for rank in range(n) for link in ("uplink", "downlink"))
     if not (sites := sites_among(cluster, range(n))) or len(sites[0].ranks) == n:
@@ -124,10 +124,10 @@ def processor_seconds(exchange: Exchange, entries: int, cluster: Cluster, n: int
 
 
 def message_cost(exchange: Exchange, size: float, n: int) -> MessageCost:
-    """Return the cost of an update of so many bytes, float32; messages of varying length are measured on a normal one.
+    """Compute the message sizes for a float32 update of `size` bytes; variable ones are measured on normal noise.
 
     Args:
-        n: workers.
+        n: number of workers.
     """
     codec, d = exchange.codec, round(size / _WIDTH)
     x = torch.randn(d, generator=Rand(0).fold("prediction").generator())
@@ -147,11 +147,11 @@ def message_cost(exchange: Exchange, size: float, n: int) -> MessageCost:
 
 
 def predicted(exchange: Exchange, name: str, cluster: Cluster, n: int) -> tuple[list[Table], list[str]]:
-    """Return tables of a worker's bytes and of the seconds of an exchange, and hints.
+    """Predict an exchange's bytes per worker and its seconds on a cluster; return printable tables and hints.
 
     Args:
         name: the recipe's name for the collective that is used; for sparse messages, the sparse one.
-        n: workers.
+        n: number of workers.
     """
     links = EqualLinks(n, *equal_links(cluster, n), cluster.transport == "gloo", cluster)
     costs = [message_cost(exchange, size, n) for size in SIZES]
@@ -169,7 +169,7 @@ def predicted(exchange: Exchange, name: str, cluster: Cluster, n: int) -> tuple[
 
 
 def _rows(exchange: Exchange, name: str, links: EqualLinks, costs: Sequence[MessageCost]) -> list[_Row]:
-    """Return the algorithms that could sum the messages, the one that is used first."""
+    """Return a row of predicted times for each algorithm that could aggregate the messages, the used one first."""
     if exchange.uses_all_reduce:
         return _choices("collective", exchange.collective, name, links, costs)
     if exchange.combines_entries:
@@ -181,6 +181,7 @@ def _rows(exchange: Exchange, name: str, links: EqualLinks, costs: Sequence[Mess
 def _choices(
     kind: str, used: Any, name: str, links: EqualLinks, costs: Sequence[MessageCost], has_error_feedback: bool = False
 ) -> list[_Row]:
+    """Return a row of predicted times for the used collective, and for each other usable one of its kind."""
     collectives = {name: used} | {each: registry.find(kind, each) for each in registry.names(kind) if each != name}
     if not has_error_feedback:
         collectives = {each: collective for each, collective in collectives.items() if not is_lossy(collective)}
@@ -201,6 +202,7 @@ def _choices(
 
 
 def _chosen(collective: Any, n: int, cost: MessageCost, has_error_feedback: bool) -> str:
+    """Return the name of the algorithm that a dense or sparse `auto` collective chooses for a message."""
     settings = getattr(collective, "keywords", {})
     if getattr(collective, "func", collective) is dense_auto.auto:
         return dense_auto.chosen(n, cost.messages[0], **settings)
@@ -209,6 +211,7 @@ def _chosen(collective: Any, n: int, cost: MessageCost, has_error_feedback: bool
 
 
 def _seconds(kind: str, links: EqualLinks, name: str, collective: Any, cost: MessageCost) -> float | None:
+    """Predict a dense or sparse collective's seconds for one update's messages; None if it has no cost function."""
     if kind == "sparse_collective":
         assert cost.load is not None
         return links.sparse_all_reduce(name, collective, cost.load)
@@ -217,6 +220,7 @@ def _seconds(kind: str, links: EqualLinks, name: str, collective: Any, cost: Mes
 
 
 def _seconds_table(rows: Sequence[_Row]) -> Table:
+    """Build the table of predicted exchange times, by algorithm and update size."""
     shown = _table("predicted time of an exchange of", SIZES)
     for row in rows:
         if row.choices is not None:
@@ -226,6 +230,7 @@ def _seconds_table(rows: Sequence[_Row]) -> Table:
 
 
 def _bytes_table(costs: Sequence[MessageCost], n: int) -> Table:
+    """Build the table of bytes sent, compression ratio, density and codec state, by update size."""
     shown = _table("for an update of", [each.update for each in costs])
 
     def add(label: str, written: Callable[[float], str], values: Sequence[float]) -> None:
@@ -246,6 +251,7 @@ def _percent(share: float) -> str:
 
 
 def _table(title: str, sizes: Sequence[float]) -> Table:
+    """Create an empty table with a title column and one column for each update size."""
     shown = Table(box=None, pad_edge=False)
     shown.add_column(title, no_wrap=True)
     for size in sizes:
@@ -279,7 +285,7 @@ def _hints(exchange: Exchange, rows: Sequence[_Row], plain: Sequence[float | Non
 
 
 def route(exchange: Exchange, name: str) -> str:
-    """Return in words how updates are aggregated, after "updates are".
+    """Describe how updates are aggregated, as a phrase that follows "updates are".
 
     Args:
         name: the recipe's name for the sparse collective.

@@ -53,14 +53,14 @@ from quorate.exchange.sparse_collectives.gather import gather
 
 
 class PrivacyLink(Protocol):
-    """What protects encoded updates; see `quorate.privacy`."""
+    """The interface of a mechanism that protects encoded updates; see `quorate.privacy`."""
 
     def wire(self, before: MessageProperties) -> MessageProperties:
         """Return the properties of protected messages; raise `Incompatible` if these can't be protected."""
 
 
 Weights = Sequence[float] | None
-"""One number per worker, the same on all, which sum to 1; None: all equal."""
+"""One weight per worker, identical on all workers and summing to 1; None for equal weights."""
 
 
 @dataclass(frozen=True)
@@ -68,24 +68,24 @@ class Exchange:
     """How updates are compressed, sent and aggregated.
 
     Args:
-        codec: compresses updates.
-        aggregator: combines them.
-        collective: sums messages where the codec is linear. Except with `backend` and `direct`, only one exchange may
-            run at a time.
-        sparse_collective: sums messages of sparsifiers.
+        codec: the codec that compresses updates.
+        aggregator: the rule that combines the updates.
+        collective: the all-reduce that sums messages if the codec is linear. Except with `backend` and `direct`, only
+            one exchange may run at a time.
+        sparse_collective: the algorithm that sums the messages of sparsifiers.
         layout: the parameters that an update's entries belong to, if known.
-        on_update: receives each update, or piece of one, before it is encoded; it must not write to it.
-        adversary: makes some of the workers Byzantine.
-        on_scores: receives each worker's outlier score where updates are aggregated one by one.
-        privacy: protects the encoded updates of a federation's clients.
-        on_coding: receives the seconds of encoding and decoding; see `quorate.exchange.coding_time`.
-        is_scaled: returns, the same on all workers, whether the next updates are gradients of a scaled loss. Then, if
-            one of them has overflowed, all workers receive infinity and keep their states, so that a `GradScaler` skips
-            the step.
+        on_update: a callback that receives each update, or chunk of one, before it is encoded; it must not modify it.
+        adversary: the attack that makes some of the workers Byzantine.
+        on_scores: a callback that receives each worker's outlier score, if updates are aggregated individually.
+        privacy: the mechanism that protects the encoded updates of a federation's clients.
+        on_coding: a callback that receives the seconds of encoding and decoding; see `quorate.exchange.coding_time`.
+        is_scaled: a function that returns, identically on all workers, whether the next updates are gradients of a
+            scaled loss. If one of those has overflowed, all workers receive infinity and keep their states, so that a
+            `GradScaler` skips the step.
 
     Raises:
-        Incompatible: if the codecs can't follow one another, the aggregator needs more than they let it see, or a
-            collective is given that would not be used.
+        Incompatible: if the codecs can't be chained, the aggregator needs more than they reveal, or a collective is
+            given that would not be used.
     """
 
     codec: Codec = field(default_factory=Identity)
@@ -104,7 +104,7 @@ class Exchange:
         require_compatible(self)
 
     def laid_out(self, layout: object) -> Exchange:
-        """Return the exchange of updates whose entries are the parameters of a layout; any other object is ignored."""
+        """Return the exchange adapted to a model's parameter `Layout`; for any other object, return it unchanged."""
         if not isinstance(layout, Layout):
             return self
         if layout.dtype.is_complex and not isinstance(self.codec, Identity):
@@ -112,10 +112,10 @@ class Exchange:
         return replace(self, codec=self.codec.laid_out(layout.parameters), layout=layout)
 
     def _buffers(self, update: Tensor) -> int:
-        """Return the number of last entries of an update that are a model's buffers, which no codec may change.
+        """Return how many trailing entries of an update are a model's buffers, which bypass the codec.
 
         Raises:
-            RunError: if it is not known, since the update holds a part of the parameters only.
+            RunError: if that is unknown because the update holds only a part of the parameters.
         """
         if self.layout is None or not self.layout.buffers or isinstance(self.codec, Identity):
             return 0
@@ -132,7 +132,7 @@ class Exchange:
 
     @cached_property
     def _of_parameters(self) -> Exchange:
-        """The exchange of the parameters without buffers."""
+        """The same exchange for the parameters only, without the buffers."""
         assert self.layout is not None
         return replace(self, layout=self.layout.parameters)
 
@@ -154,14 +154,14 @@ class Exchange:
         """Send this worker's update, and receive the aggregate.
 
         Args:
-            node: of all workers, or of a group, whose exchange is one of so many workers.
-            update: (d,), this worker's; it is given away.
-            state: as `init` or the exchange before has returned it.
-            at: the step; in a group, this worker's rank and the size are taken from the node.
-            weighted: the update has been multiplied by its weight already; only if `uses_all_reduce`.
+            node: the node of all workers, or of a group if only its members exchange.
+            update: this worker's update (d,); it is donated.
+            state: the state that `init` or the previous exchange has returned.
+            at: the step context; in a group, this worker's rank and the size are taken from the node.
+            weighted: whether the update has already been multiplied by its weight; only if `uses_all_reduce`.
 
         Returns:
-            The aggregate of shape (d,), to be read only, and the new state.
+            The read-only aggregate (d,), and the new state.
         """
         if self.is_scaled is not None and not isinstance(self.codec, Identity) and self.is_scaled():
             return self._exchange_without_overflow(node, update, state, at, weights, weighted)
@@ -179,7 +179,7 @@ class Exchange:
     async def _exchange_with_marks(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
     ) -> tuple[Tensor, State]:
-        """Exchange gradients, and one number for each parameter, which says whether any worker has a gradient of it."""
+        """Exchange gradients, then all-reduce a flag per parameter to mark those for which no worker has a gradient."""
         assert self.layout is not None
         own, names = find_marked(self.layout, update), list(self.layout.entries)
         total, state = await self._without_marks(node, update, state, at, weights, weighted=weighted)
@@ -195,7 +195,7 @@ class Exchange:
     async def _exchange_without_overflow(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
     ) -> tuple[Tensor, State]:
-        """Exchange updates that are finite on all workers; otherwise return infinity, and 0 for a model's buffers."""
+        """Exchange the updates if all workers' are finite; otherwise return infinity, with 0 for a model's buffers."""
         encoded = self.encoded_entries(update)
         overflows = torch.isfinite(encoded).all().logical_not().to(torch.float32).reshape(1)
         if not await node.all_reduce(overflows):
@@ -211,7 +211,7 @@ class Exchange:
     async def _exchange_with_coding_time(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
     ) -> tuple[Tensor, State]:
-        """Exchange, and report the time: for all messages that a worker decodes, although a simulation does it once."""
+        """Exchange updates, and report the modelled time of encoding and of decoding all messages to `on_coding`."""
         assert self.on_coding is not None
         entries, messages = len(self.encoded_entries(update)), 1 if self.uses_all_reduce else node.size
         self.on_coding(encoding_seconds(self.codec, entries))
@@ -224,14 +224,16 @@ class Exchange:
         return replace(self, on_coding=None)
 
     def _method(self, update: Tensor) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
-        """Return the method that exchanges an update like this one."""
+        """Return the method that exchanges this update, depending on whether it includes buffers."""
         if not self.needs_individual_updates and self._buffers(update):
             return Exchange._exchange_with_buffers
         return self._route
 
     @cached_property
     def _route(self) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
-        """The method that carries out an exchange."""
+        """The method that carries out an exchange: all-reduce, the codec's own collective, a sparse sum, or a
+        gather.
+        """
         if self.needs_individual_updates:
             return Exchange._gather_and_aggregate
         if not self.uses_all_reduce:
@@ -239,7 +241,7 @@ class Exchange:
         return Exchange._run_codec_collective if self.runs_own_collective else Exchange._all_reduce
 
     def frozen_entries(self, at: StepContext) -> Sequence[slice]:
-        """Return the entries of parameters that are unfrozen at a later step."""
+        """Return the slices of the parameters that are still frozen in a step."""
         return self.layout.at(at.step).frozen_entries if self.layout is not None and self.layout.first_steps else ()
 
     async def _exchange_with_frozen(
@@ -252,9 +254,9 @@ class Exchange:
         weights: Weights,
         frozen: Sequence[slice],
     ) -> tuple[Tensor, State]:
-        """Exchange, and keep the entries of frozen parameters, which are equal on all workers.
+        """Exchange updates, then restore the entries of frozen parameters, which are equal on all workers.
 
-        They would change by rounding, by codecs that send 0 as another number, and by Byzantine workers.
+        They would otherwise be changed by rounding, by codecs that don't preserve 0, and by Byzantine workers.
         """
         own = [update[place].clone() for place in frozen]
         total, state = await self._method(update)(self, node, update, state, at, share, weights)
@@ -267,7 +269,7 @@ class Exchange:
     async def _exchange_with_buffers(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
-        """Exchange the parameters by the codec, and sum the buffers as they are."""
+        """Exchange the parameters through the codec, and sum the buffers uncompressed."""
         if self._route is Exchange._decode_and_sum and self.sparse_collective is gather:
             return await self._gather_with_buffers(node, update, state, at, weights)
         parameters, buffers = update.split([len(update) - self._buffers(update), self._buffers(update)])
@@ -286,12 +288,13 @@ class Exchange:
     async def _gather_with_buffers(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights
     ) -> tuple[Tensor, State]:
-        """Gather messages that hold the buffers, too, and sum what they decode to."""
+        """All-gather messages that include the buffers, and return the weighted sum of the decoded updates."""
         message, state = self.encode(update, state, at, rank=_named(node, at).rank)
         like = self.emits(update)
         messages = await node.all_gather(message, like)
 
         def add_up() -> Tensor:
+            """Decode all gathered messages, and return their weighted sum."""
             total = torch.zeros_like(update)
             for rank, each in enumerate(require_shapes(messages, like, self.codec)):
                 weight = 1 / len(messages) if weights is None else weights[rank]
@@ -318,7 +321,7 @@ class Exchange:
     async def _run_codec_collective(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
-        """Leave the sum to the codec."""
+        """Sum the updates by the codec's own collectives."""
         if self.on_update is not None:
             self.on_update(update, at)
         self.require_finite(update, _named(node, at))
@@ -367,18 +370,19 @@ class Exchange:
 
     @cached_property
     def _unobserved(self) -> Exchange:
+        """The same exchange without the `on_update` callback."""
         return replace(self, on_update=None)
 
     def _encode_in_one_pass(
         self, update: Tensor, state: State, at: StepContext, named: StepContext
     ) -> tuple[Tensor, Side, bool] | None:
-        """Encode by `ErrorFeedback.encode_in_one_pass`; return None if `encode` has more to do than the codec does.
+        """Try the fast path `ErrorFeedback.encode_in_one_pass`; return None if the general `encode` is needed.
 
         An update that is not finite is refused after it has changed the residual. That does no harm in a collective,
         where the error ends the training of all workers.
 
         Args:
-            named: the step's context for errors.
+            named: the step context with the global rank, for error messages.
         """
         is_plain = self.adversary is None and not self._is_stateful
         if not isinstance(self.codec, ErrorFeedback) or not is_plain or self.frozen_entries(at):
@@ -388,10 +392,10 @@ class Exchange:
     def encode(
         self, update: Tensor, state: State, at: StepContext, *, rank: int | None = None
     ) -> tuple[Message, State]:
-        """Encode an update, which is given away, into a message that one peer can decode by `decode`.
+        """Encode an update, which is donated, into a message that a single peer can decode by `decode`.
 
         Args:
-            rank: this worker's number in errors; None for that of `at`.
+            rank: this worker's rank for error messages; None for that of `at`.
 
         Raises:
             RunError: if an entry of the update is not finite, or the codec needs collectives of all workers.
@@ -427,7 +431,7 @@ class Exchange:
         return self.codec.decode(head, tuple(side), like, at)
 
     def add(self, total: Tensor, message: Message, share: float, at: StepContext) -> None:
-        """Add one worker's decoded message, times a share, to a total (d,); see `decode`."""
+        """Decode one worker's message, and add `share` times the result to `total` (d,); see `decode`."""
         if buffers := self._buffers(total):
             *message, last = message  # type: ignore[assignment]
             total[-buffers:].add_(last, alpha=share)
@@ -437,6 +441,7 @@ class Exchange:
         self.codec.add(total, head, tuple(side), share, at)
 
     def _report_decoding(self, like: Tensor) -> None:
+        """Report the modelled time of decoding one message to the `on_coding` callback, if there is one."""
         if self.on_coding is not None:
             self.on_coding(decoding_seconds(self.codec, len(like)))
 
@@ -452,7 +457,8 @@ class Exchange:
     ) -> Tensor:
         """Aggregate decoded updates of shape (d,); see `quorate.exchange.aggregation.combine`.
 
-        A robust aggregator gets a model's buffers by themselves: their scale would dominate the distances of updates.
+        A robust aggregator gets a model's buffers separately, since their scale would dominate the distances between
+        updates.
         """
         layout = self.layout
         if layout is not None and layout.buffers and self.aggregator is not mean and len(updates[0]) == layout.numel:
@@ -493,7 +499,7 @@ class Exchange:
         return self.adversary.forged(update, at, self.aggregator)
 
     def require_finite(self, update: Tensor, at: StepContext) -> None:
-        """Refuse NaN and infinity, which a codec would hide, spread or keep for ever; costs one pass to read.
+        """Reject an update with NaN or infinity, which a codec would hide, spread or keep forever; costs one read pass.
 
         Raises:
             RunError: naming step, rank and parameter.
@@ -502,13 +508,13 @@ class Exchange:
             require_finite(update, at, f"{self.codec} can't encode", self.layout)
 
     def emits(self, like: Tensor) -> Message:
-        """Return tensors of the shapes and dtypes that travel for an update like this one."""
+        """Return template tensors with the shapes and dtypes of the message for an update like `like`."""
         buffers = self._buffers(like)
         message = self.codec.emits(self.encoded_entries(like))
         return type(message)((*message, like[-buffers:])) if buffers else message
 
     def message_bytes(self, like: Tensor) -> int:
-        """Return the bytes of one worker's message; at most, if messages differ in length."""
+        """Return the bytes of one worker's message; an upper bound if messages vary in length."""
         return size_in_bytes(self.emits(like))
 
     def load(self, like: Tensor) -> Load:
@@ -544,7 +550,9 @@ class Exchange:
 
     @cached_property
     def combines_entries(self) -> bool:
-        """Whether messages hold some entries and their indices, which any sparse collective can sum."""
+        """Whether messages are sparse (values and indices) and only their sum is needed, so a sparse collective
+        applies.
+        """
         return sends_entries(self.codec) and not self.needs_individual_updates
 
     @property
@@ -559,12 +567,12 @@ class Exchange:
 
 
 def _named(node: Node, at: StepContext) -> StepContext:
-    """Return a step's context for errors, which name workers by their numbers in the whole run."""
+    """Return the step context with a group member's global rank, for error messages."""
     return at._replace(rank=node.ranks[node.rank]) if isinstance(node, GroupNode) else at
 
 
 def require_compatible(exchange: Exchange) -> None:
-    """Refuse an exchange whose components can't work together; see `Exchange`."""
+    """Raise `Incompatible` if an exchange's codec, aggregator and collectives can't work together."""
     codec, aggregator = exchange.codec, exchange.aggregator
     only_sum = required_visibility(aggregator) == Visibility.AGGREGATE_ONLY
     who = "an attacker that knows all updates" if only_sum else name_of(aggregator)
@@ -606,11 +614,11 @@ def require_compatible(exchange: Exchange) -> None:
 
 
 def require_finite(update: Tensor, at: StepContext, what: str, layout: Layout | None) -> None:
-    """Refuse NaN and infinity in an update (d,); costs one pass to read.
+    """Raise an error if an update (d,) contains NaN or infinity; costs one read pass.
 
     Args:
-        what: ends the message, e.g. "top_k can't encode".
-        layout: the parameters that its entries belong to, if known.
+        what: the end of the error message, e.g. "top_k can't encode".
+        layout: the parameter layout of the update, if known.
 
     Raises:
         RunError: naming step, rank and parameter.

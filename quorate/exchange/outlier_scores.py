@@ -6,7 +6,7 @@ proof: honest workers with rare data have high ones, too, and a small forgery ha
 
 Keys:
     step: number of steps done.
-    scores: of each worker, by its rank; null for infinity.
+    scores: each worker's score, by its rank; null for infinity.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from quorate.core.prng import StepContext
 
 @dataclass(frozen=True)
 class OutlierScores:
-    """The scores of the workers whose updates were aggregated.
+    """The outlier scores of the workers whose updates were aggregated.
 
     Args:
-        at: the step; its rank is that of the aggregating worker.
+        at: the step context; its rank is that of the aggregating worker.
         ranks: the workers that the updates were from.
-        compute: returns a score for each, at least 0; called when the scores are read, as it passes over all updates.
-        peer_to_peer: each worker aggregates what it receives; otherwise all have the same aggregate.
+        compute: a function that returns each worker's score, at least 0; it is called lazily, as it reads all updates.
+        peer_to_peer: whether each worker aggregates what it receives; otherwise all have the same aggregate.
     """
 
     at: StepContext
@@ -43,16 +43,16 @@ class OutlierScores:
 
     @cached_property
     def scores(self) -> tuple[float, ...]:
-        """One for each of `ranks`."""
+        """The outlier score of each worker in `ranks`."""
         return self.compute()
 
     def renumbered(self, ranks: Sequence[int]) -> OutlierScores:
-        """Return the scores of a group's members by their numbers in the whole run."""
+        """Return the scores with a group's local ranks replaced by the members' global ranks."""
         return replace(self, ranks=tuple(ranks[rank] for rank in self.ranks))
 
 
 def verdict(at: StepContext, out: Collection[int], convicted: Collection[int]) -> OutlierScores:
-    """Return scores where faulty workers are identified with certainty: infinity for them, 1 for all others.
+    """Build outlier scores for faulty workers that are known with certainty: infinity for them, 1 for all others.
 
     Args:
         out: ranks that no longer take part.
@@ -63,12 +63,12 @@ def verdict(at: StepContext, out: Collection[int], convicted: Collection[int]) -
 
 
 def scores(updates: Tensor, combined: Tensor) -> tuple[float, ...]:
-    """Return the scores of updates (n, d) whose aggregate is (d,); passes over them once."""
+    """Return each update's outlier score: its distance from the aggregate, divided by the median distance."""
     return relative([float(torch.linalg.vector_norm((each - combined).double())) for each in updates])
 
 
 def relative(distances: Sequence[float]) -> tuple[float, ...]:
-    """Return the scores of updates with these distances from the aggregate."""
+    """Convert distances from the aggregate to outlier scores, by dividing them by their median."""
     finite = sorted(each for each in distances if math.isfinite(each))
     median = finite[len(finite) // 2] if finite else 0.0
     return tuple(
@@ -77,16 +77,16 @@ def relative(distances: Sequence[float]) -> tuple[float, ...]:
 
 
 class OutlierLog:
-    """Writes scores, every so many steps, into `suspects.jsonl`: of each worker, the highest that any worker computed.
+    """Writes each worker's highest outlier score to `suspects.jsonl`, at a fixed interval of steps.
 
     In peer-to-peer training, workers need not be in the same step, so a step's scores are kept until it is `done`.
 
     Args:
-        folder: the run's.
-        writer: the rank of this process; a simulation has one process, of rank 0. Others than 0 write only what they
-            have computed for themselves, into files of their own; `merge` joins them when the run has ended.
+        folder: the run folder.
+        writer: the rank of this process; a simulation has one process, of rank 0. Other ranks write only the scores
+            that they have computed themselves, into their own files; `merge` joins them when the run has ended.
         every: steps between two lines.
-        after: the steps done when a resumed run goes on.
+        after: the step from which a run resumes.
     """
 
     def __init__(self, folder: Path, writer: int, every: int, after: int) -> None:
@@ -96,7 +96,7 @@ class OutlierLog:
         self._scores: dict[int, dict[int, float]] = {}
 
     def add(self, scores: OutlierScores) -> None:
-        """Keep the scores of a step that is to be written."""
+        """Buffer a step's scores if that step is due to be written."""
         step, at = scores.at.step + 1, scores.at
         if step % self._every or (self._writer and not scores.peer_to_peer and at.rank == self._writer):
             return
@@ -117,7 +117,7 @@ class OutlierLog:
 
 
 def merge(folder: Path) -> None:
-    """Join the files of real workers into `suspects.jsonl`, with the highest score of each worker."""
+    """Merge the per-process score files into `suspects.jsonl`, keeping each worker's highest score per step."""
     parts = sorted(folder.glob("suspects-*.jsonl"))
     if not parts:
         return
@@ -132,10 +132,12 @@ def merge(folder: Path) -> None:
 
 
 def _keep_highest(scores: dict[int, float], more: Mapping[int, float]) -> None:
+    """Merge `more` into `scores` in place, keeping the higher score for each rank."""
     for rank, score in more.items():
         scores[rank] = max(score, scores.get(rank, 0.0))
 
 
 def _line(step: int, scores: Mapping[int, float]) -> dict[str, Any]:
+    """Build a step's line of `suspects.jsonl`: rounded scores by rank, with null for infinity."""
     rounded = {str(rank): None if math.isinf(scores[rank]) else round(scores[rank], 4) for rank in sorted(scores)}
     return {"step": step, "scores": rounded}

@@ -28,7 +28,7 @@ class VoteResult:
     """The outcome of a vote in each group of replicas.
 
     Args:
-        majorities: for each group, the ranks that sent the winning result; the first one's copy is used.
+        majorities: the ranks that sent the winning result, for each group; the first one's copy is used.
         faulty: the ranks that sent another result, ascending; workers that sent none are not included.
     """
 
@@ -37,7 +37,7 @@ class VoteResult:
 
 
 def worker_groups(code: str, n: int, size: int) -> tuple[range, ...]:
-    """Return the ranks of each group of replicas; these are also the numbers of the batches that the group computes.
+    """Split n workers into groups of replicas; a group's ranks are also the indices of the batches that it computes.
 
     Args:
         code: the name of the redundancy code, for the message.
@@ -45,7 +45,7 @@ def worker_groups(code: str, n: int, size: int) -> tuple[range, ...]:
         size: workers per group.
 
     Raises:
-        Incompatible: with the nearest n, if n is not a multiple of the size.
+        Incompatible: if n is not a multiple of the size; the hint gives the nearest valid n.
     """
     whole = max(1, (n + size // 2) // size)
     require(
@@ -60,7 +60,7 @@ def digest(result: Tensor) -> Tensor:
     """Return the SHA-256 digest of a result's dtype, shape and bits, by which replicas vote.
 
     Args:
-        result: of any shape and dtype; on a device, it is copied to the CPU.
+        result: a tensor of any shape and dtype; if it is on a device, it is copied to the CPU.
 
     Returns:
         (32,), uint8, on the CPU. Two results that differ in a bit, e.g. 0.0 and -0.0, have different digests.
@@ -69,19 +69,20 @@ def digest(result: Tensor) -> Tensor:
 
 
 def vote_by_bits(results: Sequence[Tensor | None], groups: Sequence[Sequence[int]], quorum: int) -> VoteResult:
-    """Let groups of replicas vote; two results agree if they have the same bits.
+    """Hold a majority vote in each group of replicas; two results agree if they are bit-identical.
 
     Args:
-        results: of all workers, or their digests, in the order of ranks; None if a worker sent none.
+        results: all workers' results or their digests, in rank order; None if a worker sent none.
         groups: the ranks of each group.
         quorum: the number of equal results that a majority needs: s + 1 if up to s of 2s + 1 workers may be Byzantine
-            or crash. Of equally large parties, the one with the lowest rank wins.
+            or crash. In a tie, the result of the lowest rank wins.
 
     Raises:
         RunError: naming the group, if one has no majority.
     """
 
     def largest_party(group: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the ranks of a group that sent the most common result, and the ranks that sent another."""
         parties: list[tuple[Tensor, list[int]]] = []
         for rank in group:
             result = results[rank]
@@ -112,14 +113,14 @@ def same_bits(one: Tensor, other: Tensor) -> bool:
 def vote_by_distance(
     results: Sequence[Tensor | None], groups: Sequence[Sequence[int]], quorum: int, tolerance: float
 ) -> VoteResult:
-    """Let groups of replicas vote; two results agree if they are close.
+    """Hold a majority vote in each group of replicas; two results agree if they are close.
 
     In every group the result wins that has the most others close to it. If honest results are close to each other, the
     winner is close to one of them. A worker is faulty only if its result is more than twice as far from the winner,
     which no honest one is.
 
     Args:
-        results: of all workers, (d,) each, in the order of ranks; None if a worker sent none.
+        results: all workers' results, (d,) each, in rank order; None if a worker sent none.
         groups: the ranks of each group.
         quorum: see `vote_by_bits`; the winning result itself counts.
         tolerance: "close" is a Euclidean distance of at most this fraction of the median norm of the group's results.
@@ -129,6 +130,7 @@ def vote_by_distance(
     """
 
     def largest_party(group: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the ranks close to a group's winning result, the winner first, and the ranks that are far from it."""
         sent = [(rank, result) for rank in group if (result := results[rank]) is not None]
         distances = _distances([result for _, result in sent])
         norms = [row[-1] for row in distances[:-1]]
@@ -147,7 +149,7 @@ def vote_by_distance(
 
 
 def _distances(results: Sequence[Tensor]) -> list[list[float]]:
-    """Return the Euclidean distances (m + 1, m + 1) between m results and, as the last, 0; inf for non-finite ones."""
+    """Return the pairwise Euclidean distances (m + 1, m + 1) of m results and the zero vector; inf if not finite."""
     m = len(results)
     squares = torch.zeros(m + 1, m + 1, dtype=torch.float64)
     for first in range(0, len(results[0]) if results else 0, _BLOCK):
@@ -163,21 +165,21 @@ def _distances(results: Sequence[Tensor]) -> list[list[float]]:
 def _outcome(
     parties: Sequence[tuple[Sequence[int], Sequence[int]]], groups: Sequence[Sequence[int]], quorum: int
 ) -> VoteResult:
-    """Return the result of a vote from each group's largest party and faulty ranks."""
+    """Build a `VoteResult` from each group's (majority, faulty ranks); raise if a majority is below the quorum."""
     for number, (group, (party, _)) in enumerate(zip(groups, parties, strict=True)):
         if len(party) < quorum:
             raise RunError(
                 f"group {number} (ranks {', '.join(map(str, group))}) has no majority: at most {len(party)} of its"
                 f" {len(group)} results agree, and {quorum} are needed",
-                "a larger `s`; if no worker is Byzantine, the replicas compute different bits: use the same number of"
-                " threads on all, or set `tolerance`",
+                "use a larger `s`; if no worker is Byzantine, the replicas compute different bits: use the same number"
+                " of threads on all, or set `tolerance`",
             )
     faulty = sorted(rank for _, ranks in parties for rank in ranks)
     return VoteResult(tuple(tuple(party) for party, _ in parties), tuple(faulty))
 
 
 def well_formed(results: Sequence[Tensor | None], like: Tensor) -> tuple[list[Tensor | None], list[int]]:
-    """Return the results of the expected shape and dtype, None in place of others, and the ranks that sent others."""
+    """Replace results of the wrong shape or dtype by None; return the results and the ranks that sent those."""
     expected = [
         each if each is not None and (each.shape, each.dtype) == (like.shape, like.dtype) else None for each in results
     ]

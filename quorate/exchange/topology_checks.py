@@ -17,7 +17,7 @@ from quorate.exchange.aggregators import name_of
 from quorate.exchange.topologies import Neighbors, Topology, declared_period, periodic
 
 EDGES = 1_000_000
-"""The largest number of edges per period of a graph that is analysed, which takes a few seconds."""
+"""The largest number of edges per period up to which a graph is analysed; that many take a few seconds."""
 
 GAP_UP_TO = 2_000
 """The largest number of workers for which the spectral gap is computed."""
@@ -29,10 +29,10 @@ Lines = tuple[tuple[str, str], ...]
 
 
 def row(topology: Topology, rank: int, size: int, step: int) -> Neighbors:
-    """Return a worker's row of the mixing matrix, after checking it.
+    """Call a topology for a worker and step, validate the result, and return that row of the mixing matrix.
 
     Raises:
-        RecipeError: if the topology fails, or returns no valid weights of a mean that includes the worker itself.
+        RecipeError: if the topology fails, or does not return valid weights that include the worker itself.
     """
     name, where = name_of(topology), f"rank {rank} of {size} in step {step}"
     try:
@@ -84,7 +84,7 @@ def summarize(topology: Topology, size: int, *, push: bool = False) -> Lines:
     """Check a topology for a number of workers, and summarise it.
 
     Args:
-        push: the program is push-sum, which normalises the weights, and only needs a strongly connected graph.
+        push: whether the program is push-sum, which normalises the weights and only needs a strongly connected graph.
 
     Returns:
         (label, text) lines for `quorate check`.
@@ -113,6 +113,7 @@ def _cached(function: Topology, settings: tuple[tuple[str, Any], ...], size: int
 
 
 def _summary(function: Topology, settings: dict[str, Any], size: int, push: bool) -> Lines:
+    """Validate a topology over one period, and return lines on its period, neighbours and spectral gap."""
     from quorate.exchange import topology_spectrum
 
     topology: Topology = partial(function, **settings) if settings else function
@@ -182,7 +183,7 @@ def _farthest_from_one(sums: Any) -> tuple[int, float]:
 
 
 def _named(components: Sequence[Sequence[int]]) -> str:
-    """Return the ranks of each component: "ranks 0-3; rank 4; ranks 5, 7, 9, ...; and 2 more"."""
+    """Format a graph's components by their ranks: "ranks 0-3; rank 4; ranks 5, 7, 9, ...; and 2 more"."""
     texts = [("ranks " if len(each) > 1 else "rank ") + _ranges(each) for each in components[:_SHOWN]]
     if len(components) > _SHOWN:
         texts.append(f"and {len(components) - _SHOWN} more")
@@ -190,6 +191,7 @@ def _named(components: Sequence[Sequence[int]]) -> str:
 
 
 def _ranges(ranks: Sequence[int]) -> str:
+    """Format ascending ranks as ranges, such as "0-3, 5", truncated after the first few."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and runs[-1][-1] == rank - 1:
@@ -201,6 +203,7 @@ def _ranges(ranks: Sequence[int]) -> str:
 
 
 def _messages(steps: Sequence[Any]) -> str:
+    """Describe how many neighbours each worker sends to per step, given a period's mixing matrices."""
     counts = [count - 1 for one in steps for count in (one != 0).sum(axis=0).tolist()]
     low, high = min(counts), max(counts)
     number = f"{low}" if low == high else f"{low} to {high}"
@@ -208,6 +211,7 @@ def _messages(steps: Sequence[Any]) -> str:
 
 
 def _gap(steps: Sequence[Any], size: int) -> str:
+    """Compute the spectral gap of a period's mixing matrices, and explain it in a sentence."""
     from quorate.exchange import topology_spectrum
 
     if size > GAP_UP_TO:

@@ -18,7 +18,7 @@ from scipy.sparse import linalg as sparse_linalg
 from quorate.exchange.topologies import Neighbors, Topology, declared_period
 
 SEARCHED = 32
-"""Steps in which the period of a topology is searched, if it declares none."""
+"""The number of steps that are searched for a topology's period, if it declares none."""
 
 _DENSE = 500  # workers up to which all eigenvalues are computed
 _STILL_DENSE = 1_500  # the same limit if a sparse solver does not find the second one
@@ -44,7 +44,7 @@ def period_of(topology: Topology, size: int) -> int:
 
 
 def matrix(rows: Sequence[Neighbors]) -> Matrix:
-    """Return the sparse mixing matrix of all ranks' rows."""
+    """Build the sparse mixing matrix from each rank's (peer, weight) pairs."""
     counts = [len(row) for row in rows]
     peers = np.fromiter((peer for row in rows for peer, _ in row), dtype=np.int64, count=sum(counts))
     weights = np.fromiter((weight for row in rows for _, weight in row), dtype=np.float64, count=sum(counts))
@@ -62,10 +62,11 @@ def column_stochastic(one: Matrix) -> Matrix:
 
 
 def components_of(steps: Sequence[Matrix], *, directed: bool = False) -> list[list[int]]:
-    """Return the connected components of the graph with the edges of all steps.
+    """Return the connected components of the union of all steps' graphs.
 
     Args:
-        directed: return strongly connected components: each worker reaches all others along the edges' direction.
+        directed: whether to return strongly connected components, in which each worker reaches all others along the
+            edges' direction.
 
     Returns:
         Ranks in ascending order; the component of rank 0 first.
@@ -125,6 +126,7 @@ def _symmetric(one: Matrix) -> bool:
 
 
 def _second_dense(steps: Sequence[Matrix]) -> float:
+    """Return the second largest eigenvalue modulus of the product of the mixing matrices, by a dense solver."""
     product = torch.from_numpy(steps[0].toarray())
     for one in steps[1:]:
         product = torch.from_numpy(one @ product.numpy())
@@ -134,6 +136,7 @@ def _second_dense(steps: Sequence[Matrix]) -> float:
 
 
 def _second_sparse(steps: Sequence[Matrix]) -> float:
+    """Return the second largest eigenvalue modulus of the product of the mixing matrices, by sparse solvers."""
     if len(steps) == 1:
         (one,) = steps
         if _symmetric(one):
@@ -168,10 +171,11 @@ def _second_symmetric(one: Matrix) -> float:
 
 
 def _second_of_product(steps: Sequence[Matrix]) -> float:
-    """Return the second largest modulus of an eigenvalue of a product, whose largest is 1, without computing it."""
+    """Return the second largest eigenvalue modulus of a product of mixing matrices, without forming the product."""
     size, rng = steps[0].shape[0], np.random.default_rng(0)
 
     def product(x: Any) -> Any:
+        """Multiply a vector by the mixing matrices of all steps in turn."""
         for one in steps:
             x = one @ x
         return x

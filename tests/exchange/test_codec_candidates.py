@@ -29,7 +29,7 @@ def test_biased_candidates_have_error_feedback():
         ("error_feedback", "`adaptive` has no candidate `error_feedback`"),
         ("adaptive", "`adaptive` has no candidate `adaptive`"),
         ("", "`adaptive` has no candidate ``"),
-        ("top_k x", "`adaptive` can't read the candidate `top_k x`\nhint: a codec and a number at most, e.g."),
+        ("top_k x", "`adaptive` can't read the candidate `top_k x`\nhint: write a codec and at most one number, e.g."),
         ("top_k 0.1 2", "`adaptive` can't read the candidate `top_k 0.1 2`"),
         ("top_k 2", "[codec] `ratio`: input should be less than or equal to 1, got 2"),
     ],

@@ -28,7 +28,7 @@ F = TypeVar("F", bound=Callable[..., Tensor])
 
 
 class Aggregator(Protocol):
-    """A function of the workers' updates."""
+    """A function that combines the workers' updates into one."""
 
     def __call__(self, updates: Tensor, weights: Tensor | None = None) -> Tensor:
         """Combine updates of shape (n, d), weighted by (n,) if given, into one of shape (d,)."""
@@ -65,7 +65,7 @@ def given(*names: str) -> Callable[[F], F]:
 
 
 def trusts(name: str, **as_peer: Any) -> Callable[[F], F]:
-    """Declare the keyword argument that holds the row which an aggregator trusts.
+    """Declare an aggregator's keyword argument that holds the row index of a trusted update.
 
     Args:
         as_peer: the settings that apply if each worker trusts its own row, as in gossip.
@@ -79,18 +79,18 @@ def trusts(name: str, **as_peer: Any) -> Callable[[F], F]:
 
 
 def trusting(aggregator: Any, row: int) -> Any:
-    """Return the aggregator of a peer, which trusts its own row; the aggregator itself if it trusts none."""
+    """Configure an aggregator to trust the update in `row`, a peer's own; return it unchanged if it trusts none."""
     name = trusted_argument(aggregator)
     return aggregator if name is None else partial(aggregator, **{name: row}, **peer_settings(aggregator))
 
 
 def peer_settings(aggregator: Any) -> dict[str, Any]:
-    """Return the settings of an aggregator that apply if each worker trusts its own row."""
+    """Return an aggregator's declared settings for peer-to-peer use, where each worker trusts its own update."""
     return dict(getattr(_function(aggregator), "as_peer", {}))
 
 
 def trusted_argument(aggregator: Any) -> str | None:
-    """Return the keyword argument that holds the row which an aggregator trusts; None if it trusts none."""
+    """Return the name of an aggregator's argument for the index of a trusted update; None if it trusts none."""
     name: str | None = getattr(_function(aggregator), "trusts", None)
     return name
 
@@ -107,7 +107,7 @@ def is_robust(aggregator: Any) -> bool:
 
 
 def max_byzantine(aggregator: Any, n: int) -> int:
-    """Return the largest number of Byzantine updates of n that an aggregator's theorem allows; 0 if it has none."""
+    """Return how many of n updates may be Byzantine according to an aggregator's theorem; 0 if it is not robust."""
     return max(0, _function(aggregator).max_f(n)) if is_robust(aggregator) else 0
 
 
@@ -121,7 +121,7 @@ def configured_f(aggregator: Any) -> int:
 
 
 def required_visibility(aggregator: Any) -> Visibility:
-    """Return which updates an aggregator needs to see; without a declaration, each one."""
+    """Return whether an aggregator needs each individual update (the default) or only their sum."""
     return getattr(_function(aggregator), "opens", Visibility.INDIVIDUAL)
 
 

@@ -15,7 +15,9 @@ import torch
 from torch import Tensor
 
 BLOCK = 3 << 13
-"""Coordinates per block: from 2**15 entries on, torch splits the work, and with it the order of its sums."""
+"""Coordinates per block: from 2**15 entries on, torch parallelises an operation, which changes the order of its
+sums.
+"""
 ON_DEVICES = 1 << 22
 """Coordinates per block on devices other than a CPU, where each operation takes microseconds to start."""
 THREADS = 8
@@ -28,11 +30,11 @@ Work = Callable[[Sequence[slice]], None]
 
 
 def in_blocks(updates: Tensor, work: Work, block: int = BLOCK) -> None:
-    """Process all coordinates of updates (n, d) in blocks.
+    """Split the d coordinates of updates (n, d) into cache-sized blocks, and process them, on several CPU threads.
 
     Args:
-        updates: their device determines the length of blocks, and whether there are several threads.
-        work: receives blocks of coordinates, in order; with several threads, each of them calls it with some.
+        updates: the updates, whose device determines the block length and whether several threads are used.
+        work: a function that processes a list of coordinate slices; with several threads, each calls it with its share.
     """
     d, on_cpu = updates.shape[1], updates.device.type == "cpu"
     length = block if on_cpu else max(1, ON_DEVICES * block // BLOCK)
@@ -54,10 +56,10 @@ def in_blocks(updates: Tensor, work: Work, block: int = BLOCK) -> None:
 
 @contextmanager
 def one_thread(threads: int | None = None) -> Iterator[None]:
-    """Let torch use one thread within the context, for products and norms of matrices, whose bits depend on the number.
+    """Limit torch to one thread within the context, since matrix products and norms round by the thread count.
 
     Args:
-        threads: the number that torch may use afterwards; None: the same as before.
+        threads: the thread count to set afterwards; None: the previous one.
     """
     before = torch.get_num_threads()  # without this call, a new thread would later inherit another's number
     torch.set_num_threads(1)
@@ -68,7 +70,7 @@ def one_thread(threads: int | None = None) -> Iterator[None]:
 
 
 def one_thread_each(work: Work) -> Work:
-    """Return work for `in_blocks` during which torch uses only the calling thread."""
+    """Wrap a work function for `in_blocks` so that torch uses only the calling thread while it runs."""
     threads = torch.get_num_threads()  # read here: new threads start with the number that another one has set last
 
     def on_one_thread(blocks: Sequence[slice]) -> None:
@@ -84,7 +86,7 @@ def compute_dtype(updates: Tensor) -> torch.dtype:
 
 
 def norms(updates: Tensor, rows: Sequence[int]) -> list[float]:
-    """Return the Euclidean norms of rows of updates (n, d), with the same bits on any number of threads.
+    """Return the Euclidean norms of the given rows of updates (n, d), bit-identical for any number of threads.
 
     A norm is infinite only if float64 can't represent it.
     """
@@ -93,6 +95,7 @@ def norms(updates: Tensor, rows: Sequence[int]) -> list[float]:
     whole = rows == list(range(len(updates)))
 
     def work(blocks: Sequence[slice]) -> None:
+        """Compute each row's partial norm for the given blocks of coordinates."""
         for block in blocks:
             columns = updates[:, block] if whole else updates[rows, block]
             values = torch.linalg.vector_norm(columns, dim=1, dtype=wide).tolist()

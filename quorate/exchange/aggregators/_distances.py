@@ -22,7 +22,7 @@ from quorate.exchange.aggregators._finite_rows import check, finite_rows, withou
 LENGTH = 1 << 13
 """Coordinates per matrix product."""
 STRIPES = 16
-"""Parts of the coordinates whose sums are added last; this is also the largest useful number of threads."""
+"""The number of coordinate ranges that are summed separately; also the largest useful number of threads."""
 SAMPLE = 4, 1 << 9
 """The number of runs of coordinates, and their length, from which the central update is estimated."""
 NEAR = {torch.float32: 2.0**-6, torch.float64: 2.0**-20}
@@ -32,22 +32,22 @@ SMALLEST = {torch.float32: 1e-30, torch.float64: 1e-280}
 FARTHEST = 1e140
 """The largest norm of an update relative to the others for which its square can be computed."""
 THINNEST = 1e-30
-"""A weight below which float32 loses digits."""
+"""The weight below which float32 loses precision."""
 
 
 @dataclass(frozen=True)
 class Geometry:
-    """The positions of the finite updates relative to one another.
+    """The pairwise inner products and distances of the finite updates.
 
     Args:
-        rows: their indices among all updates, m of them.
+        rows: the indices of the m finite updates among all updates.
         f: the number of these that may be Byzantine.
         gram: (m, m), float64 on the CPU: inner products of the updates relative to the one at `center`.
         squares: (m, m), float64 on the CPU: squared distances.
-        center: an index in `rows`.
-        dtype: the precision of the inner products, block by block.
-        factors: (m,), float64: the factor of each update; less than `unit` if the update is out of all proportion.
-        unit: the factor of all others, a power of two.
+        center: the index in `rows` of the update that serves as the origin.
+        dtype: the precision in which each block's inner products are computed.
+        factors: (m,), float64: the scale factor of each update; less than `unit` if the update is extremely large.
+        unit: the scale factor of all other updates, a power of two.
     """
 
     rows: list[int]
@@ -61,22 +61,22 @@ class Geometry:
 
     @property
     def clip_factors(self) -> Tensor:
-        """The factors (m,) by which updates are clipped: 1, except for those out of all proportion."""
+        """The factors (m,) by which updates are clipped: 1, except for extremely large updates."""
         return self.factors / self.unit
 
     @property
     def clipped(self) -> bool:
-        """Whether there are updates out of all proportion."""
+        """Whether any update is so large that it was clipped."""
         return bool((self.factors < self.unit).any())
 
 
 def geometry(rule: Callable[..., Tensor], updates: Tensor, weights: Tensor | None, f: int) -> Geometry:
-    """Check the arguments of a robust rule, leave out updates that are not finite, and compare the others.
+    """Validate a robust rule's arguments, drop non-finite updates, and compute the others' pairwise distances.
 
     Args:
-        rule: the function itself; see `check`.
-        updates: (n, d) of any float dtype.
-        weights: (n,) or None: only checked.
+        rule: the aggregator function that calls this; see `check`.
+        updates: the updates (n, d), of any float dtype.
+        weights: the weights (n,) or None; they are only validated.
         f: the number of Byzantine updates.
 
     Raises:
@@ -89,7 +89,7 @@ def geometry(rule: Callable[..., Tensor], updates: Tensor, weights: Tensor | Non
 
 
 def compared(updates: Tensor, f: int) -> Geometry:
-    """Return the geometry of the finite rows of updates (n, d), in which small distances are still imprecise."""
+    """Compute the `Geometry` of the finite rows of updates (n, d); small distances are still imprecise."""
     n, d = updates.shape
     wide = compute_dtype(updates)
     rows, center = list(range(n)), central_row(updates)
@@ -106,7 +106,7 @@ def compared(updates: Tensor, f: int) -> Geometry:
 
 
 def rescaled(updates: Tensor, rows: list[int], f: int) -> Geometry:
-    """Return the geometry of rows whose squares overflow or underflow: in float64, in a unit in which most are about 1.
+    """Compute the `Geometry` of rows whose squares overflow or underflow, in float64, scaled so most are about 1.
 
     All distances are multiplied by the same power of two, which changes no comparison and no weight.
     """
@@ -132,16 +132,16 @@ def recentered(updates: Tensor, found: Geometry, center: int) -> Geometry:
 def inner_products(
     updates: Tensor, rows: Sequence[int], center: int, dtype: torch.dtype, factors: Sequence[float] | None = None
 ) -> Tensor:
-    """Return the Gram matrix (m, m) of m rows of updates relative to one of them, in float64 on the CPU.
+    """Return the Gram matrix (m, m) of m rows of updates after subtracting one of them, in float64 on the CPU.
 
     The bits don't depend on the number of threads.
 
     Args:
-        updates: (n, d).
-        rows: m of the n indices.
+        updates: the updates, of shape (n, d).
+        rows: the indices of the m rows.
         center: the row that is subtracted, one of `rows`.
         dtype: the precision of the products of blocks.
-        factors: (m,), by which the rows are multiplied first.
+        factors: the factors (m,) by which the rows are multiplied first.
     """
     m, d = len(rows), updates.shape[1]
     stripe = max(1, -(-d // (STRIPES * LENGTH))) * LENGTH
@@ -149,6 +149,7 @@ def inner_products(
     at_once = list(rows) == list(range(len(updates))) and updates.dtype == dtype and factors is None
 
     def work(stripes: Sequence[slice]) -> None:
+        """Compute the partial Gram matrix of each given range of coordinates."""
         buffer = torch.empty(m, min(LENGTH, d), dtype=dtype, device=updates.device)
         for each in stripes:
             total = torch.zeros(m, m, dtype=torch.float64, device=updates.device)
@@ -180,7 +181,7 @@ def squared_distances(gram: Tensor) -> Tensor:
 def refined(updates: Tensor, found: Geometry) -> Geometry:
     """Recompute the distances between rows that are close to one another, in float64.
 
-    Rows that are linked by such distances are taken relative to one of them. Each pass leaves fewer rows.
+    Each group of close rows is taken relative to one of its members. Each pass leaves fewer rows to refine.
     """
     squares, todo = found.squares.clone(), [(list(range(len(found.rows))), found.gram, NEAR[compute_dtype(updates)])]
     while todo and not found.clipped:
@@ -198,7 +199,7 @@ def refined(updates: Tensor, found: Geometry) -> Geometry:
 
 
 def connected_groups(close: Sequence[Sequence[bool]]) -> list[list[int]]:
-    """Return the connected components, of two places or more, of the graph whose edges are the close pairs."""
+    """Return the connected components with at least two members, given a boolean adjacency matrix."""
     left, groups = set(range(len(close))), []
     while left:
         group = [left.pop()]
@@ -239,6 +240,7 @@ def weighted_sum(updates: Tensor, rows: Sequence[int], weights: Sequence[float])
     at_once = len(rows) == len(updates) and dtype == updates.dtype and updates.stride(1) == 1
 
     def work(blocks: Sequence[slice]) -> None:
+        """Compute the weighted sum for the given blocks of coordinates."""
         for block in blocks:
             if at_once:
                 torch.mv(updates[:, block].T, factors, out=result[block])
@@ -253,6 +255,6 @@ def weighted_sum(updates: Tensor, rows: Sequence[int], weights: Sequence[float])
 
 
 def mean_of(updates: Tensor, rows: Sequence[int], selected: Sequence[int]) -> Tensor:
-    """Return the mean (d,) of the selected places of `rows`, the finite rows of updates (n, d)."""
+    """Return the mean (d,) of the updates at the `selected` positions in `rows`, the indices of the finite updates."""
     share, places = 1 / len(selected), set(selected)
     return weighted_sum(updates, rows, [share if place in places else 0.0 for place in range(len(rows))])

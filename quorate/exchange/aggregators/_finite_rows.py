@@ -21,7 +21,7 @@ BLOCK = 1 << 16
 
 
 def finite_rows(updates: Tensor) -> list[int]:
-    """Return the rows of updates (n, d) whose entries are all finite.
+    """Return the indices of the rows of updates (n, d) whose entries are all finite.
 
     Every entry is read once and none is copied. If a row's sum is finite, all entries are, because infinity and NaN
     persist in a sum. Single entries are checked only if the sum is not finite, which large finite ones can cause.
@@ -32,7 +32,7 @@ def finite_rows(updates: Tensor) -> list[int]:
 
 
 def screened(updates: Tensor, f: int) -> tuple[list[int], int]:
-    """Return the finite rows of updates (n, d), and the number of those that may still be Byzantine.
+    """Return the indices of the finite rows of updates (n, d), and how many of them may still be Byzantine.
 
     Raises:
         RunError: naming the ranks, if more than f rows are not finite.
@@ -41,23 +41,23 @@ def screened(updates: Tensor, f: int) -> tuple[list[int], int]:
 
 
 def without_missing(rows: list[int], n: int, f: int) -> tuple[list[int], int]:
-    """Return the finite rows of n, and f minus the number of missing ones; see `screened`."""
+    """Return the finite rows and `f` reduced by the number of non-finite ones; raise a `RunError` if those exceed f."""
     missing = sorted(set(range(n)) - set(rows))
     if len(missing) > f:
         raise RunError(
             f"{len(missing)} of {n} updates are not finite, those of ranks {missing}, but f = {f}",
-            f"find out why they send NaN or infinity, e.g. a too large learning rate, or set f = {len(missing)}",
+            f"find out why they send NaN or infinity, e.g. too large a learning rate, or set f = {len(missing)}",
         )
     return rows, f - len(missing)
 
 
 def check(rule: Callable[..., Tensor], updates: Tensor, weights: Tensor | None, f: int) -> None:
-    """Check the arguments of a robust rule.
+    """Validate the arguments of a robust aggregation rule.
 
     Args:
-        rule: the function itself, which has declared the largest f by `withstands`; messages name it.
-        updates: (n, d) of any float dtype.
-        weights: (n,) or None.
+        rule: the aggregator function, which declares its largest f by `withstands`; error messages name it.
+        updates: the updates (n, d), of any float dtype.
+        weights: the weights (n,), or None.
         f: the number of Byzantine updates, those that are not finite included.
 
     Raises:
@@ -87,7 +87,7 @@ def check_weights(name: str, weights: Tensor, n: int) -> None:
 
 
 def check_f(rule: Any, n: int, f: int) -> None:
-    """Raise RunError unless a rule's theorem allows f Byzantine updates of n; the hint is the largest f allowed."""
+    """Raise a `RunError` unless a rule tolerates f Byzantine updates among n; the hint gives the largest valid f."""
     max_f: int = rule.max_f(n)
     if 0 <= f <= max_f:
         return

@@ -26,7 +26,7 @@ Lanes = Sequence[int]
 
 
 class Step(NamedTuple):
-    """Write the maximum, or the minimum, of two buffers to a buffer."""
+    """One step of a sorting network: write the elementwise maximum or minimum of two buffers to buffer `to`."""
 
     larger: bool
     one: int
@@ -35,11 +35,11 @@ class Step(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The steps that find the requested ranks of n rows.
+    """The sorting-network steps that compute the requested order statistics of n rows.
 
     Args:
-        steps: in their order; of the buffers, the first n are the rows, which are read-only.
-        ranks: for each rank, the buffer that holds it in the end, if it is requested.
+        steps: the steps in order; the first n buffers are the rows, which are read-only.
+        ranks: the index of the buffer that finally holds each sorted position, valid for the requested ones.
         spare: the number of buffers besides the rows.
     """
 
@@ -51,14 +51,14 @@ class Plan(NamedTuple):
 def combine_order_statistics(
     updates: Tensor, rows: Lanes, single: frozenset[int], joint: frozenset[int], combine: Combine
 ) -> Tensor:
-    """Combine, in every coordinate, order statistics of some rows.
+    """Compute order statistics of the given rows in every coordinate, and combine them by a callback.
 
     Args:
-        updates: (n, d), of any float dtype; finite in these rows.
-        single: ranks, from 0, of which each value is needed.
-        joint: ranks of which only the set of values is needed, in any order.
-        combine: receives the values (b,) of all ranks, of which only the requested ones are valid, and the output (b,)
-            that it writes its result to. It changes nothing else.
+        updates: the updates (n, d), of any float dtype; the given rows must be finite.
+        single: sorted positions, from 0, whose individual values are needed.
+        joint: sorted positions whose values are needed only as a set, in any order.
+        combine: a callback that gets the values (b,) at all sorted positions, of which only the requested ones are
+            valid, and an output (b,) to write its result to. It must change nothing else.
 
     Returns:
         (d,), of the updates' dtype; the bits of a coordinate don't depend on the others.
@@ -68,6 +68,7 @@ def combine_order_statistics(
     plan = planned(len(rows), single, joint)
 
     def work(blocks: Sequence[slice]) -> None:
+        """Run the sorting network and `combine` on the given blocks of coordinates."""
         longest = max((block.stop - block.start for block in blocks), default=0)
         spare = updates.new_empty(plan.spare + 1, longest, dtype=wide)
         for block in blocks:
@@ -81,6 +82,7 @@ def combine_order_statistics(
             result[block] = out
 
     def work_by_sorting(blocks: Sequence[slice]) -> None:
+        """Sort the given blocks of coordinates with torch and apply `combine`, for more rows than a network handles."""
         for block in blocks:
             columns = updates[:, block]
             chosen = torch.stack([columns[row] for row in rows]).to(wide)
@@ -96,7 +98,7 @@ def combine_order_statistics(
 
 
 def mean_of_middle(updates: Tensor, rows: Lanes, first: int, beyond: int) -> Tensor:
-    """Return, for every coordinate, the mean of its sorted values (d,) from position `first` on, before `beyond`."""
+    """Return the coordinate-wise mean (d,) of the rows' sorted values at positions `first:beyond`."""
 
     def combine(values: Sequence[Tensor], out: Tensor) -> None:
         average(values[first:beyond], out)
@@ -114,12 +116,13 @@ def average(values: Sequence[Tensor], out: Tensor) -> None:
 
 @lru_cache(maxsize=64)
 def planned(n: int, single: frozenset[int], joint: frozenset[int]) -> Plan:
-    """Return the plan for ranks of n rows; more than `LANES` rows are sorted, which needs no steps."""
+    """Plan the sorting-network steps for the requested order statistics of n rows; no steps above `LANES` rows."""
     if n > LANES:
         return Plan((), tuple(range(n)), 0)
     place, free, steps, top = list(range(n)), list[int](), list[Step](), n
 
     def new_buffer() -> int:
+        """Return the index of a free buffer, allocating a new one if none is free."""
         nonlocal top
         if free:
             return free.pop()
@@ -157,7 +160,7 @@ def pruned(
 
 
 def network(lanes: Lanes) -> list[tuple[int, int]]:
-    """Return the comparators (lane of the minimum, lane of the maximum) that sort lanes, depth first."""
+    """Build a pairwise sorting network: its comparators (lane of the minimum, lane of the maximum), depth first."""
     if len(lanes) < 2:
         return []
     lows, highs = lanes[::2], lanes[1::2]

@@ -44,7 +44,7 @@ def bulyan(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
 
 
 def select(squares: Tensor, f: int) -> list[int]:
-    """Return the m - 2f rows that Krum selects, each among the remaining ones, by squared distances (m, m).
+    """Select m - 2f rows by applying Krum repeatedly to the remaining rows, given squared distances (m, m).
 
     With fewer remaining rows, fewer neighbours count: all but f + 1 of the others, and at least one.
     """
@@ -57,7 +57,7 @@ def select(squares: Tensor, f: int) -> list[int]:
 
 
 def mean_around_median(updates: Tensor, rows: Sequence[int], drop: int) -> Tensor:
-    """Return, for every coordinate, the mean of the values of some rows that are closest to their median: (d,).
+    """Return the coordinate-wise mean (d,) of the rows' values, without the `drop` values farthest from the median.
 
     The `kept` closest values, all but `drop`, are neighbours in sorted order. If of the values with ranks i and i +
     kept the latter is closer to the median, the run starts after i. So there are `kept` slots, in which a value is
@@ -69,6 +69,7 @@ def mean_around_median(updates: Tensor, rows: Sequence[int], drop: int) -> Tenso
     outer = frozenset((*range(drop), *range(kept, n)))
 
     def combine(values: Sequence[Tensor], out: Tensor) -> None:
+        """Write to `out` the mean of the sorted values that are closest to their median."""
         median = torch.empty_like(out)
         average(values[(n - 1) // 2 : n // 2 + 1], median)
         slots = list(values[:kept])

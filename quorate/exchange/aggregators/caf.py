@@ -23,7 +23,7 @@ from quorate.exchange.aggregators._distances import geometry, weighted_sum
 @needs(Visibility.INDIVIDUAL)
 @withstands(lambda n: (n - 1) // 2)
 def caf(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
-    """Return the weighted mean with the smallest maximum variance along any direction, of all steps of the filter.
+    """Run the CAF filter, and return the weighted mean from its step with the smallest top covariance eigenvalue.
 
     Args:
         updates: (n, d), one row per worker, of any float dtype; half precision is computed in float32.
@@ -45,7 +45,7 @@ def caf(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
 
 
 def filtered(gram: Tensor, f: int) -> Tensor:
-    """Return the weight (m,) of each update in the mean, from the inner products (m, m) relative to any point.
+    """Run the CAF filter on a Gram matrix (m, m) relative to any point, and return each update's weight (m,).
 
     The covariance has the same eigenvalues as the m x m matrix of inner products relative to the mean, each multiplied
     by the square roots of the two weights. The positions of the updates along its principal eigenvector are that matrix
@@ -72,7 +72,7 @@ def filtered(gram: Tensor, f: int) -> Tensor:
 
 
 def relative(gram: Tensor, shares: Tensor) -> Tensor:
-    """Return the inner products (m, m) relative to the mean with these weights (m,), which sum to 1."""
+    """Recentre a Gram matrix (m, m) on the weighted mean of the updates; the weights (m,) sum to 1."""
     with_mean = gram @ shares
     return gram - with_mean - with_mean[:, None] + shares @ with_mean
 

@@ -78,12 +78,13 @@ def _moved(
     """Move the center (d,), in place, by the weighted sum of the rows' differences from it.
 
     Args:
-        shares: the weights; empty: the center is not moved.
-        measure: return the distances of the rows from the new center; otherwise zeros.
+        shares: the weight of each row; if empty, the center is not moved.
+        measure: whether to return the rows' distances from the new center; otherwise zeros are returned.
     """
     parts = [[0.0] * -(-len(center) // BLOCK) for _ in rows]
 
     def work(blocks: Sequence[slice]) -> None:
+        """Move the center, and compute the partial distances, for the given blocks of coordinates."""
         for block in blocks:
             here, columns = center[block], updates[:, block].unbind(0)
             if shares:

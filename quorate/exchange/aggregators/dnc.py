@@ -23,7 +23,7 @@ from quorate.exchange.aggregators.caf import relative
 @needs(Visibility.INDIVIDUAL)
 @withstands(lambda n: (n - 1) // 2)
 def dnc(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
-    """Return the mean of the n - f updates that are left.
+    """Remove f outliers along the direction of largest variance, and return the mean of the n - f remaining updates.
 
     Args:
         updates: (n, d), one row per worker, of any float dtype; half precision is computed in float32.
@@ -44,7 +44,7 @@ def dnc(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
 
 
 def _without_outliers(gram: Tensor, f: int) -> Tensor:
-    """Return the weight (m,) of each update: 0 for f of them, equal for the others."""
+    """Return each update's weight (m,) from a Gram matrix: 0 for f spectral outliers, equal for the others."""
     kept = torch.ones(len(gram), dtype=torch.float64)
     for _ in range(f):
         centered = relative(gram, kept / kept.sum()) * kept * kept[:, None]

@@ -1,4 +1,4 @@
-"""FLTrust: updates count by their angle to a trusted one, and have its length.
+"""FLTrust: updates are weighted by their cosine similarity to a trusted update, and scaled to its norm.
 
 Source: Cao, Fang, Liu and Gong, "FLTrust: Byzantine-robust federated learning via trust bootstrapping", NDSS 2021,
 algorithm 2. There, the server computes the trusted update on a small, clean root data set. Here, a worker computes it.
@@ -58,7 +58,7 @@ def fltrust(
     if own not in rows:
         raise RunError(
             f"the update of rank {own}, which fltrust trusts, is not finite",
-            "find out why it sends NaN or infinity, e.g. a too large learning rate",
+            "find out why it sends NaN or infinity, e.g. too large a learning rate",
         )
     lengths = norms(updates, rows)
     trusted = lengths[rows.index(own)]

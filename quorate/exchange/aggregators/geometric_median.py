@@ -55,7 +55,7 @@ def geometric_median(updates: Tensor, weights: Tensor | None = None, *, f: int) 
 
 
 def centered_at_best(updates: Tensor, found: Geometry) -> Geometry:
-    """Return inner products relative to the update with the smallest sum of distances to the others."""
+    """Return the geometry recentred on the update with the smallest sum of distances to the others."""
     for _ in found.rows:
         best = int(at_updates(found).argmin())
         if best == found.center:
@@ -65,7 +65,7 @@ def centered_at_best(updates: Tensor, found: Geometry) -> Geometry:
 
 
 def precisely_recentered(updates: Tensor, found: Geometry, best: int) -> Geometry:
-    """Return inner products relative to an update, recomputed if others are so close that digits would be lost."""
+    """Recentre the geometry on update `best`; recompute the products if close neighbours would lose precision."""
     gram, norms = found.gram, found.gram.diagonal()
     close = found.squares[best] < NEAR[torch.float32] * (norms + norms[best])
     close[best] = False
@@ -78,17 +78,17 @@ def precisely_recentered(updates: Tensor, found: Geometry, best: int) -> Geometr
 
 
 def at_updates(found: Geometry) -> Tensor:
-    """Return, for each update (m,), the sum of the distances to it, minus that to the center; see `cost`."""
+    """Return for each update (m,) the sum of all distances to it, minus the sum of all distances to the center."""
     norms = found.gram.diagonal()
     sums = found.squares.sqrt() + norms.sqrt()
     return ((norms[:, None] - 2 * found.gram) / sums.clamp_min(1e-300)).sum(dim=1)
 
 
 def cost(gram: Tensor, shares: Tensor) -> float:
-    """Return the sum of the distances to the mean with these weights (m,), minus that to the center.
+    """Return the sum of the updates' distances to their weighted mean, minus the sum of their distances to the center.
 
-    The difference of a distance r and that to the center, l, is computed as (r^2 - l^2) / (r + l), which stays exact
-    for a huge update.
+    The difference between a distance r and the distance l to the center is computed as (r^2 - l^2) / (r + l), which
+    stays exact for a huge update.
     """
     with_mean, norms = gram @ shares, gram.diagonal()
     differences = shares @ with_mean - 2 * with_mean
@@ -97,9 +97,9 @@ def cost(gram: Tensor, shares: Tensor) -> float:
 
 
 def weights_of_median(found: Geometry) -> Tensor:
-    """Return the weights (m,) of the updates, with sum 1, for which their mean is the geometric median.
+    """Return the weights (m,), summing to 1, for which the weighted mean of the updates is their geometric median.
 
-    Inner products are relative to the update with the smallest sum of distances to the others.
+    The inner products must be relative to the update with the smallest sum of distances to the others.
     """
     gram, best = found.gram, found.center
     m, distances = len(gram), gram.diagonal().clamp_min(0).sqrt()
@@ -131,15 +131,15 @@ def weights_of_median(found: Geometry) -> Tensor:
 
 
 def newton_step(inner: Tensor, shares: Tensor, distances: Tensor) -> Tensor:
-    """Return the weights (m,) of the next point of Newton's method.
+    """Take one Newton step towards the geometric median, and return the new point as weights (m,) of the updates.
 
     The Hessian at y, sum_i (I - u_i u_i') / r_i with unit vectors u_i to the updates, is inverted on their span by
     the Woodbury formula.
 
     Args:
-        inner: (m, m): inner products relative to y.
-        shares: (m,): the weights of the mean y.
-        distances: (m,): r, from y to the updates.
+        inner: the inner products (m, m) relative to the current point y.
+        shares: the weights (m,) whose weighted mean is y.
+        distances: the distances r (m,) from y to the updates.
     """
     inverse = 1 / distances
     total = inverse.sum()

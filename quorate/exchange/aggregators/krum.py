@@ -42,7 +42,7 @@ def krum(updates: Tensor, weights: Tensor | None = None, *, f: int, nearest: int
 
 
 def neighbor_count(name: str, nearest: int | None, honest: int) -> int:
-    """Return the number of neighbours that count, after checking it: `honest` updates have honest - 1 each."""
+    """Validate Krum's `nearest` against the number of honest updates and return it; the default is `honest - 2`."""
     if nearest is None:
         return honest - 2
     if not 1 <= nearest < honest:
@@ -51,12 +51,12 @@ def neighbor_count(name: str, nearest: int | None, honest: int) -> int:
 
 
 def by_score(squares: Tensor, nearest: int) -> list[int]:
-    """Return the rows by their score, the sum of squared distances to `nearest` neighbours, smallest first.
+    """Return the row indices in ascending order of Krum score, the sum of squared distances to `nearest` neighbours.
 
     Args:
-        squares: (m, m), float64.
-        nearest: 1 .. m - 1. If scores are equal, as those of two rows that are each other's only neighbour, the score
-            with one more neighbour decides; if all are equal, the index.
+        squares: the squared distances (m, m), float64.
+        nearest: the number of neighbours, 1 .. m - 1. Ties, as between two rows that are each other's only neighbour,
+            are broken by the score with one more neighbour, and finally by the index.
     """
     sums = squares.sort(dim=1).values[:, 1:].cumsum(dim=1)[:, nearest - 1 :].tolist()
     return sorted(range(len(sums)), key=sums.__getitem__)

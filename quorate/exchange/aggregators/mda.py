@@ -50,7 +50,7 @@ def mda(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
 
 
 def least_diameter(squares: Tensor, f: int) -> list[int]:
-    """Return the m - f of m rows with the smallest diameter, from their squared distances (m, m)."""
+    """Select the m - f rows that form the set with the smallest diameter, given squared distances (m, m)."""
     table = squares.tolist()
     diameters = sorted({0.0, *squares.flatten().tolist()})
     place = bisect_left(diameters, True, key=lambda limit: next(covers(conflicts(table, limit), f), None) is not None)
@@ -64,18 +64,18 @@ def least_diameter(squares: Tensor, f: int) -> list[int]:
 
 
 def conflicts(table: Sequence[Sequence[float]], limit: float) -> list[int]:
-    """Return, for every row, the rows whose squared distance from it exceeds a limit, as bits."""
+    """Return for every row a bitmask of the rows whose squared distance from it exceeds a limit."""
     return [sum(1 << other for other, square in enumerate(row) if square > limit) for row in table]
 
 
 def covers(graph: list[int], size: int) -> Iterator[int]:
-    """Find vertex covers of at most `size` vertices, among them all of the smallest size.
+    """Yield vertex covers of at most `size` vertices, including all minimum ones.
 
     Args:
-        graph: the neighbours of each vertex, as bits.
+        graph: the neighbours of each vertex, as a bitmask.
 
     Yields:
-        vertices as bits; a cover may occur several times.
+        Each cover as a bitmask; a cover may occur several times.
     """
     degrees = [near.bit_count() for near in graph]
     edges, top = sum(degrees) // 2, max(degrees, default=0)
@@ -93,7 +93,7 @@ def covers(graph: list[int], size: int) -> Iterator[int]:
 
 
 def reduced(squares: Tensor, rows: list[int], number: int) -> list[int]:
-    """Return a number of rows, after excluding, one by one, the one with the largest sum of squared distances."""
+    """Reduce `rows` to `number` rows by repeatedly dropping the one with the largest sum of squared distances."""
     while len(rows) > number:
         farthest = int(squares[rows][:, rows].sum(dim=1).argmax())
         rows = rows[:farthest] + rows[farthest + 1 :]

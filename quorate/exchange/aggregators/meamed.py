@@ -45,6 +45,7 @@ def meamed(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
     outer = frozenset((*range(f), *range(n - f, n)))
 
     def combine(values: Sequence[Tensor], out: Tensor) -> None:
+        """Write to `out` the mean of the n - f sorted values that are closest to their median."""
         middle = torch.empty_like(out)
         average(values[(n - 1) // 2 : n // 2 + 1], middle)
         closer = [

@@ -14,7 +14,7 @@ from quorate.exchange.aggregators import needs
 
 @needs(Visibility.AGGREGATE_ONLY)
 def mean(updates: Tensor, weights: Tensor | None = None) -> Tensor:
-    """Return the mean of the rows.
+    """Return the mean of the updates, weighted if weights are given.
 
     Args:
         updates: (n, d), one row per worker.

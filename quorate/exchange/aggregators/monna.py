@@ -53,19 +53,20 @@ def monna(updates: Tensor, weights: Tensor | None = None, *, f: int, own: int = 
     if own not in rows:
         raise RunError(
             f"the update of rank {own}, which monna trusts, is not finite",
-            "find out why it sends NaN or infinity, e.g. a too large learning rate",
+            "find out why it sends NaN or infinity, e.g. too large a learning rate",
         )
     order = sorted(range(len(rows)), key=lambda place: (distances[rows[place]], rows[place] != own))
     return mean_of(updates, rows, order[: n - f])
 
 
 def distances_to(updates: Tensor, row: int) -> list[float]:
-    """Return the Euclidean distances of updates (n, d) to one; NaN or infinity for those that are not finite."""
+    """Return each update's Euclidean distance to the update in `row`; NaN or infinity for non-finite updates."""
     d, wide = updates.shape[1], compute_dtype(updates)
     updates = updates.detach()
     parts = [[0.0] * -(-d // BLOCK) for _ in updates]
 
     def work(blocks: Sequence[slice]) -> None:
+        """Compute each update's partial distance for the given blocks of coordinates."""
         for block in blocks:
             columns = updates[:, block].unbind(0)
             trusted = columns[row].to(wide)

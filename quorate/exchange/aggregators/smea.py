@@ -64,10 +64,10 @@ def smea(updates: Tensor, weights: Tensor | None = None, *, f: int, tolerance: f
 
 
 def least_eigenvalue(gram: Tensor, f: int, tolerance: float) -> list[int]:
-    """Return the m - f of m rows whose scatter matrix has the smallest maximum eigenvalue, up to a tolerance.
+    """Select the m - f rows whose scatter matrix has the smallest maximum eigenvalue, up to a tolerance.
 
     Args:
-        gram: (m, m): inner products of the rows relative to any point.
+        gram: the inner products (m, m) of the rows, relative to any point.
         f: the number of excluded rows.
         tolerance: see `smea`.
     """
@@ -111,14 +111,14 @@ def greedy(gram: Tensor, f: int) -> tuple[Tensor, float, Tensor]:
 
 
 def without(m: int, excluded: Tensor) -> Tensor:
-    """Return the numbers below m except the excluded ones, ascending."""
+    """Return the indices below m except the excluded ones, ascending."""
     kept = torch.ones(m, dtype=torch.bool)
     kept[excluded.long()] = False
     return kept.nonzero()[:, 0]
 
 
 def sets(m: int, f: int) -> Tensor:
-    """Return all sets of f of the numbers below m, one per column: (f, m! / f! (m - f)!), int32."""
+    """Return all f-element subsets of range(m), one per column: shape (f, m! / f! (m - f)!), int32."""
     columns = torch.zeros(0, 1, dtype=torch.int32)
     for size in range(f):
         last = columns[-1] if size else torch.full((1,), -1, dtype=torch.int32)
@@ -131,11 +131,11 @@ def sets(m: int, f: int) -> Tensor:
 
 
 def variance_along(positions: Tensor, excluded: Tensor) -> Tensor:
-    """Return, for s sets of rows, the sums (s,) of squared deviations from their mean along a direction.
+    """Return for each of s row subsets the sum (s,) of squared deviations from its mean along one direction.
 
     Args:
-        positions: (m,): the positions of the rows along it.
-        excluded: (f, s): the rows that are not in each set.
+        positions: the rows' projections (m,) onto the direction.
+        excluded: the rows (f, s) that each subset leaves out.
     """
     positions = positions - positions.mean()
     lost, squares = torch.zeros(2, excluded.shape[1], dtype=torch.float64).unbind()
@@ -148,14 +148,14 @@ def variance_along(positions: Tensor, excluded: Tensor) -> Tensor:
 
 
 def principal_components(gram: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the largest eigenvalue of the scatter matrix of sets of rows, and all positions along its eigenvector.
+    """Return for each row subset its scatter matrix's top eigenvalue, and all rows' projections on that eigenvector.
 
     Args:
-        gram: (m, m): inner products of all rows.
-        kept: (s, k): the rows of s sets.
+        gram: the inner products (m, m) of all rows.
+        kept: the row indices (s, k) of s subsets.
 
     Returns:
-        (s,), and (s, m).
+        The eigenvalues (s,) and the projections (s, m).
     """
     among = gram[kept[:, :, None], kept[:, None, :]]
     mean = among.mean(dim=1, keepdim=True)

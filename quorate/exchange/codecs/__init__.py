@@ -32,10 +32,10 @@ State = Tree
 
 
 class Codec(Protocol):
-    """Two functions that agree, `encode` and `decode`, and the properties of the messages between them."""
+    """A matching pair of `encode` and `decode` functions, and the properties of the messages that they exchange."""
 
     def __hash__(self) -> int:
-        """Codecs of equal settings are equal."""
+        """Return a hash of the settings; codecs with equal settings are equal."""
 
     @property
     def unbiased(self) -> bool:
@@ -52,40 +52,39 @@ class Codec(Protocol):
         """
 
     def wire(self, before: MessageProperties) -> MessageProperties:
-        """Return the properties of what the codec emits; raise `Incompatible`, with a hint, if it can't stand here."""
+        """Map the properties of the incoming message to those of the output; raise `Incompatible` if they don't fit."""
 
     def laid_out(self, layout: Layout) -> Self:
-        """Return the codec for updates whose entries are the parameters that a layout names."""
+        """Return the codec adapted to a model's parameter layout, for codecs that work layer by layer."""
 
     def init(self, like: Tensor) -> State:
         """Return the state before the first step, for updates like this one, of shape (d,)."""
 
     def emits(self, like: Tensor) -> Message:
-        """Return tensors with the shapes and dtypes of (head, *side); their values mean nothing.
+        """Return template tensors with the shapes and dtypes of (head, *side); their values are meaningless.
 
-        A message that arrives is compared with them before it is decoded. If the number of rows differs between
-        messages, the result is `Ragged`: its tensors have the largest number of rows, and are on the device "meta",
-        without memory.
+        An incoming message is checked against them before it is decoded. If the number of rows differs between
+        messages, the result is `Ragged`: its tensors have the largest number of rows, and are on the "meta" device.
         """
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Encode an update of shape (d,) into a head and its side information.
+        """Encode an update of shape (d,) into a head and its side information, and return them with the new state.
 
-        Update and state are given away: both may be written to, and the head may share the update's memory, but the
-        state that is returned may not.
+        The update and the state are donated: both may be modified. The head may share the update's memory, but the
+        returned state may not.
         """
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Encode an update, and leave the residual in x: the update less its decoded message.
+        """Encode an update, and overwrite x with the residual: the update minus its decoded message.
 
         Head and side share no memory with x.
         """
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Decode a head, which is given away, to the shape and dtype of `like`, which is not written to.
+        """Decode a message to the shape and dtype of `like`; the head may be modified, but `like` may not.
 
         Raises:
-            QuorateError: if it is no message of this codec.
+            QuorateError: if the message is not valid for this codec.
         """
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
@@ -94,25 +93,25 @@ class Codec(Protocol):
 
 @runtime_checkable
 class CollectiveCodec(Protocol):
-    """What a codec has besides if one worker's message can't be decoded without those of the others."""
+    """The extra method of a codec whose messages can only be decoded jointly, by collectives of all workers."""
 
     async def meet(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, collective: Collective
     ) -> tuple[Tensor, State]:
-        """Sum all workers' updates, each times its worker's share, in one or several collectives.
+        """Compute the weighted sum of all workers' updates in compressed form, by one or several collectives.
 
         Args:
-            update: (d,); update and state are given away.
+            update: this worker's update (d,); the update and the state are donated.
             share: this worker's weight in the sum.
             collective: the all-reduce to use.
 
         Returns:
-            The sum as far as it was sent, (d,), to be read only and equal on all workers to the bit, and the new state.
+            The decoded sum (d,), read-only and bit-identical on all workers, and the new state.
         """
 
 
 def named(codec: Any) -> str:
-    """Return a codec as recipes name it, with the settings that are not their defaults: `top_k(ratio=0.01)`."""
+    """Format a codec as its recipe name with its non-default settings, e.g. `top_k(ratio=0.01)`."""
     kind = type(codec)
     name = kind.__module__.rpartition(".")[2] if kind.__module__.startswith("quorate.") else kind.__name__
     shown = [each for each in fields(codec) if each.repr] if is_dataclass(codec) else []
@@ -122,7 +121,7 @@ def named(codec: Any) -> str:
 
 
 class Plain:
-    """Defaults: a biased codec without state, whose message has the shape and the properties of the update."""
+    """A base class with defaults for codecs: biased, stateless, with a message of the update's shape and properties."""
 
     unbiased: ClassVar[bool] = False
     alone: ClassVar[bool] = False
@@ -139,7 +138,7 @@ class Plain:
         return before
 
     def laid_out(self, layout: Layout) -> Self:
-        """Return the codec itself."""
+        """Return the codec unchanged, since it does not depend on the parameter layout."""
         return self
 
     def init(self, like: Tensor) -> State:
@@ -151,18 +150,18 @@ class Plain:
         return (like,)
 
     def take(self: Codec, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Encode a copy, decode it again, and subtract that."""
+        """Encode a copy of x, and subtract the decoded message from x in place, leaving the residual."""
         head, side, state = self.encode(x.clone(), state, at)
         x.sub_(self.decode(head.clone(), side, x, at))
         return head, side, state
 
     def add(self: Codec, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Decode, and add."""
+        """Decode a message, and add `share` times the result to `total`, in place."""
         total.add_(self.decode(head, side, total, at), alpha=share)
 
 
 class CollectiveCodecBase(Plain, ABC):
-    """Defaults of a codec with collectives of its own; it must be the only codec."""
+    """A base class for codecs that run their own collectives; such a codec must be the only one."""
 
     alone: ClassVar[bool] = True
 
@@ -179,17 +178,18 @@ class CollectiveCodecBase(Plain, ABC):
     async def meet(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, collective: Collective
     ) -> tuple[Tensor, State]:
-        """See `CollectiveCodec`."""
+        """Compute the weighted sum of all workers' updates by collectives; see `CollectiveCodec`."""
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Refuse: one worker's message can't be decoded."""
+        """Always raise `Incompatible`, since a single worker's message can't be decoded."""
         self._refuse()
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Refuse, as `encode` does."""
+        """Always raise `Incompatible`, since a single worker's message can't be decoded."""
         self._refuse()
 
     def _refuse(self) -> NoReturn:
+        """Raise the error that this codec needs collectives, and can't encode or decode a single message."""
         raise Incompatible(
             f"{self} needs collective communication of all workers, and to be the only codec: the message of a single"
             " worker can't be decoded",
@@ -199,12 +199,13 @@ class CollectiveCodecBase(Plain, ABC):
 
 @dataclass(frozen=True)
 class Contraction:
-    """The compression error of one update, as a part of its squared norm.
+    """The compression error of one update, relative to its squared norm.
 
     Args:
         measured: ||x - C(x)||^2 / ||x||^2, of one draw if C draws random numbers; 0 if x is 0.
-        bound: what it never exceeds, or, if C draws random numbers, its expectation; infinity if nothing is known.
-        bell_shaped_bound: what it does not exceed where x is bell-shaped; None if the codec states none.
+        bound: the codec's upper bound of that ratio, or of its expectation if C draws random numbers; infinity if none
+            is known.
+        bell_shaped_bound: the upper bound for bell-shaped x; None if the codec states none.
     """
 
     measured: float
@@ -213,7 +214,7 @@ class Contraction:
 
 
 def contraction(codec: Codec, x: Tensor, *, seed: int = 0) -> Contraction:
-    """Measure the compression error of a codec in its first step, next to the bounds of the literature.
+    """Measure a codec's relative compression error in its first step, and return it with the theoretical bounds.
 
     A codec C contracts if ||x - C(x)||^2 <= b ||x||^2 with b < 1 for every x: then error feedback around it converges
     (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", NeurIPS 2018, definition 2.1), at the rate of plain
@@ -222,8 +223,8 @@ def contraction(codec: Codec, x: Tensor, *, seed: int = 0) -> Contraction:
     of a gradient by at most 1 + b; the mean over n workers divides what it adds by n.
 
     Args:
-        x: (d,), finite; only read.
-        seed: of the codec's random numbers.
+        x: a finite update (d,); it is not modified.
+        seed: the seed of the codec's random numbers.
 
     Raises:
         QuorateError: if x is not one vector of finite numbers.
@@ -273,7 +274,7 @@ def meet_alone(
 
 @dataclass(frozen=True)
 class _SingleNode:
-    """The part of a node that a codec reads."""
+    """A stand-in for a `Node` with only the rank and the size, which is all that a codec reads."""
 
     rank: int
     size: int
@@ -281,7 +282,7 @@ class _SingleNode:
 
 @dataclass(frozen=True)
 class _Completed:
-    """An awaitable that is done."""
+    """An awaitable that returns its result immediately."""
 
     result: Tensor
 

@@ -15,16 +15,16 @@ from quorate.exchange.codecs._quantizer import pieces
 
 
 class Cast(Plain):
-    """What casts share.
+    """Base class of the codecs that cast updates to a smaller floating-point dtype.
 
-    Entries are clamped to the format's largest number over the number of workers, so that no sum over all workers
+    Entries are clamped to the dtype's maximum divided by the number of workers, so that no sum over all workers
     overflows; `error_feedback` keeps the difference.
     """
 
     dtype: ClassVar[torch.dtype]
 
     def bound(self, d: int) -> float:
-        """Return 1, which updates reach that are too small or too large for the format."""
+        """Return 1, the relative error of updates that are too small or too large for the dtype."""
         return 1.0 if d else 0.0
 
     def wire(self, before: MessageProperties) -> MessageProperties:
@@ -33,16 +33,16 @@ class Cast(Plain):
         return replace(before, l2_bound=before.l2_bound * (1 + torch.finfo(self.dtype).eps))
 
     def emits(self, like: Tensor) -> Message:
-        """Return a tensor of the format."""
+        """Return a template tensor with the update's length and the codec's dtype."""
         return (like.new_empty(len(like), dtype=self.dtype),)
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Round to the nearest."""
+        """Clamp the update, and round it to the codec's dtype."""
         most = self.most(at.size)
         return x.clamp_(-most, most).to(self.dtype), (), state
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Round to the nearest, and leave the difference in x, piece by piece."""
+        """Round the update to the codec's dtype chunk by chunk, and leave the rounding error in x."""
         (head,), most = self.emits(x), self.most(at.size)
         for place, _, _ in pieces(len(x), 1, x.device):
             head[place] = x[place].clamp(-most, most)
@@ -50,15 +50,17 @@ class Cast(Plain):
         return head, (), state
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Cast back."""
+        """Cast the message back to the dtype of `like`."""
         return head.to(like.dtype)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Add piece by piece."""
+        """Add `share` times the message to `total`, chunk by chunk."""
         for place, _, _ in pieces(len(total), 1, total.device):
             total[place].add_(head[place], alpha=share)
 
     def most(self, workers: int) -> float:
-        """Return the largest number that so many workers can add up without overflow, each sum rounded."""
+        """Return the largest value that `workers` workers can sum in this dtype without overflow, allowing for
+        rounding.
+        """
         numbers = torch.finfo(self.dtype)
         return float(numbers.max / (workers * (1 + numbers.eps / 2) ** workers))

@@ -1,8 +1,8 @@
-"""Quantisers: codecs that send every entry as a code of a few bits, and a number or two for each block of entries.
+"""Quantisers: codecs that send every entry as a code of a few bits, plus one or more scales per block of entries.
 
-The head holds the codes, packed; the side holds the blocks' numbers, e.g. scales, (blocks, width). An update is encoded
-piece by piece, each small enough to stay in the processor's cache, so that several passes over a piece cost little
-besides the one that reads it from memory, and no temporary grows with d.
+The head holds the packed codes; the side holds each block's parameters, e.g. its scale, with shape (blocks, width). An
+update is encoded in chunks that are small enough to stay in the CPU cache. So several passes over a chunk cost little
+more than reading it from memory once, and no temporary tensor grows with d.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _ELSEWHERE = 1 << 24
 
 
 class Anatomy(NamedTuple):
-    """The bits of a floating-point number: a sign, an exponent, a mantissa."""
+    """The bit layout of a floating-point dtype: the integer dtype of the same size, mantissa bits, exponent bias."""
 
     integer: torch.dtype
     mantissa: int
@@ -38,7 +38,7 @@ class Anatomy(NamedTuple):
 
     @property
     def width(self) -> int:
-        """The number of all bits."""
+        """The total number of bits."""
         return self.integer.itemsize * 8
 
 
@@ -46,10 +46,10 @@ _ANATOMY = {torch.float32: Anatomy(torch.int32, 23, 127), torch.float64: Anatomy
 
 
 def anatomy(dtype: torch.dtype) -> Anatomy:
-    """Return how a number's bits are used.
+    """Return the bit layout of a floating-point dtype.
 
     Raises:
-        RecipeError: unless it is float32 or float64.
+        RecipeError: unless the dtype is float32 or float64.
     """
     if dtype not in _ANATOMY:
         raise RecipeError(f"quantisers take float32 or float64, got {dtype}", "convert the model: `model.float()`")
@@ -57,10 +57,11 @@ def anatomy(dtype: torch.dtype) -> Anatomy:
 
 
 def pieces(d: int, block: int, device: torch.device) -> Iterator[tuple[slice, slice, int]]:
-    """Cut d entries into pieces of whole blocks.
+    """Split d entries into cache-sized chunks of whole blocks.
 
     Yields:
-        The piece's entries, its blocks, and how many entries each of them has: `block`, unless it is the last.
+        The slice of the chunk's entries, the slice of its blocks, and the entries per block: `block`, except for a
+        shorter last block.
     """
     most = max(1, (_ON_CPU if device.type == "cpu" else _ELSEWHERE) // block)
     whole = d // block
@@ -72,46 +73,46 @@ def pieces(d: int, block: int, device: torch.device) -> Iterator[tuple[slice, sl
 
 
 class Quantizer(Plain, ABC):
-    """What all quantisers share; each one defines how a block is quantised.
+    """Base class of the block-wise quantisers; each subclass defines how a block is quantised.
 
     Raises:
-        RecipeError: if a block is no multiple of 8 entries.
+        RecipeError: if the block size is not a multiple of 8.
     """
 
     block: int
-    """Entries that share the numbers of the side."""
+    """The number of entries that share one set of block parameters, such as a scale."""
     width: ClassVar[int] = 1
-    """How many numbers a block has."""
+    """The number of parameters, such as scales, per block."""
     random: ClassVar[bool] = False
-    """Whether it draws random bits."""
+    """Whether the quantiser draws random bits."""
 
     def __post_init__(self) -> None:
         if self.block < 8 or self.block % 8:
-            raise RecipeError(f"a quantiser's blocks have a multiple of 8 entries, got {self.block}", "block = 1024")
+            raise RecipeError(f"a quantiser's block size must be a multiple of 8, got {self.block}", "block = 1024")
 
     @property
     @abstractmethod
     def bits(self) -> int:
-        """Bits of a code, at most 8."""
+        """The number of bits per code, at most 8."""
 
     @abstractmethod
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Quantise some blocks.
+        """Quantise r blocks of b entries, writing the codes and each block's parameters.
 
         Args:
-            rows: (r, b), entries of r blocks, only read.
-            numbers: (r, width), to be filled: finite numbers, of the entries' dtype.
-            codes: (r, b), uint8, to be filled.
-            spare: (r, b), of the entries' dtype, memory for any use; a `UniformQuantizer` leaves the codes in it.
-            chance: (r, b), random bits as integers of the entries' size, for any use; None unless `random`.
+            rows: the entries (r, b); read-only.
+            numbers: output for the block parameters (r, width), such as scales: finite, of the entries' dtype.
+            codes: output for the codes (r, b), uint8.
+            spare: scratch memory (r, b) of the entries' dtype; a `UniformQuantizer` leaves the codes in it.
+            chance: random bits (r, b) as integers of the entries' size, which may be overwritten; None unless `random`.
         """
 
     @abstractmethod
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
-        """Decode some blocks: see `quantize`; `out` (r, b) is to be filled, codes may be written to."""
+        """Decode blocks from their codes and parameters into `out` (r, b); the codes may be overwritten."""
 
     def fused(self) -> kernels.Fused | None:
-        """Return the kernels that encode and decode in one pass over an update on a GPU, if there are any."""
+        """Return the fused GPU kernels that encode and decode an update in one pass; None if there are none."""
         return None
 
     def wire(self, before: MessageProperties) -> MessageProperties:
@@ -120,7 +121,7 @@ class Quantizer(Plain, ABC):
         return replace(before, number="integer", summable=False, l2_bound=inf)
 
     def emits(self, like: Tensor) -> Message:
-        """Return tensors like the packed codes and the blocks' numbers."""
+        """Return template tensors for the packed codes and the block parameters."""
         d = len(like)
         head = like.new_empty(bit_packing.size(d, self.bits), dtype=bit_packing.DTYPE)
         return head, like.new_empty(-(-d // self.block), self.width)
@@ -130,7 +131,9 @@ class Quantizer(Plain, ABC):
         return (*self._encode(x, at, take=False), state)
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Quantise all blocks, and subtract the decoded values from each while it is in the cache."""
+        """Quantise all blocks, and leave the residual in x by subtracting each decoded chunk while it is in the
+        cache.
+        """
         return (*self._encode(x, at, take=True), state)
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
@@ -144,7 +147,7 @@ class Quantizer(Plain, ABC):
         return out
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Decode piece by piece, and add."""
+        """Decode a message chunk by chunk, and add `share` times the result to `total`."""
         if fused := self._fused(total):
             fused.decode(total, head, self._numbers(head, side, total), self.block, share)
             return
@@ -155,9 +158,9 @@ class Quantizer(Plain, ABC):
             total[place].add_(decoded, alpha=share)
 
     def sum_into(self, total: Tensor, messages: Sequence[Message], shares: Sequence[float]) -> None:
-        """Overwrite `total` (d,) with the weighted sum of decoded messages, completing one piece after the other.
+        """Overwrite `total` (d,) with the weighted sum of decoded messages, completing one chunk at a time.
 
-        The bits are those of `add` for each message in turn, on a total of zeros.
+        The result is bit-identical to calling `add` for each message in turn on a total of zeros.
         """
         spare = total.new_empty(self._longest(total))
         head, *side = messages[0]
@@ -176,10 +179,13 @@ class Quantizer(Plain, ABC):
                 piece.add_(decoded, alpha=share)
 
     def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
-        """Return numbers with which a message decodes to exactly `share` times its values; None if there are none."""
+        """Return block parameters that make a message decode to exactly `share` times its values; None if
+        impossible.
+        """
         return None
 
     def _encode(self, x: Tensor, at: StepContext, *, take: bool) -> tuple[Tensor, Side]:
+        """Quantise x into packed codes and block parameters; with `take`, also leave the residual in x."""
         head, numbers = self.emits(x)
         if fused := self._fused(x):
             fused.encode(x, head, numbers, self.block, take=take)
@@ -205,13 +211,14 @@ class Quantizer(Plain, ABC):
         return head, (numbers,)
 
     def _fused(self, x: Tensor) -> kernels.Fused | None:
+        """Return the fused GPU kernels if they can process this tensor; otherwise None."""
         return self.fused() if x.dtype == torch.float32 and kernels.usable(x, self.block) else None
 
     def _numbers(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
-        """Return the blocks' numbers of a message.
+        """Validate a message's shapes and values, and return its block parameters.
 
         Raises:
-            QuorateError: if it is no message of this codec.
+            QuorateError: if the message is not valid for this codec.
         """
         expected = self.emits(like.to("meta"))
         message = (head, *side)
@@ -225,7 +232,7 @@ class Quantizer(Plain, ABC):
         return numbers
 
     def _unpacked(self, head: Tensor, side: Side, like: Tensor) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Yield the position of each piece, its codes and its numbers; see `_numbers`."""
+        """Validate a message, and yield each chunk's slice, unpacked codes and block parameters."""
         numbers = self._numbers(head, side, like)
         for place, blocks, width in pieces(len(like), self.block, like.device):
             packed = head[place.start * self.bits // 8 : bit_packing.size(place.stop, self.bits)]
@@ -233,13 +240,14 @@ class Quantizer(Plain, ABC):
             yield place, codes.view(-1, width), numbers[blocks]
 
     def _longest(self, x: Tensor) -> int:
+        """Return the number of entries in the longest chunk of x."""
         return max((place.stop - place.start for place, _, _ in pieces(len(x), self.block, x.device)), default=0)
 
 
 class UniformQuantizer(Quantizer):
-    """What quantisers with equal steps share; each one defines how long a block's step is.
+    """Base class of quantisers with evenly spaced levels; each subclass defines a block's range.
 
-    Codes are whole numbers of either sign, in two's complement of as few bits as possible.
+    Codes are signed integers, in two's complement with as few bits as possible.
     """
 
     clipped: ClassVar[bool] = False
@@ -252,15 +260,17 @@ class UniformQuantizer(Quantizer):
 
     @abstractmethod
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
-        """Return the number (r, 1) that the largest code stands for in each block, a new tensor; see `quantize`."""
+        """Return, as a new tensor (r, 1), the value that the largest code represents in each block; see `quantize`."""
 
     @property
     def bits(self) -> int:
-        """Those of the largest code, and the sign."""
+        """The number of bits per code: those of the largest code, plus the sign."""
         return self.most.bit_length() + 1
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Round to the nearest multiple of the step, or at random to one of the two that an entry lies between."""
+        """Round each entry to a multiple of its block's step: the nearest one, or stochastically to a neighbouring
+        one.
+        """
         kind = anatomy(rows.dtype)
         edge = self.most * (1 - 4 * torch.finfo(rows.dtype).eps)  # no random number rounds it above `most`
         numbers.copy_(normal(self.ranges(rows, spare).div_(edge), self.most))
@@ -275,14 +285,16 @@ class UniformQuantizer(Quantizer):
             codes.bitwise_and_((1 << self.bits) - 1)
 
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
-        """Multiply by the step."""
+        """Multiply the signed codes by each block's step."""
         unused = 8 - self.bits
         if unused:
             codes = codes.bitwise_left_shift(unused).view(torch.int8).bitwise_right_shift_(unused)
         out.copy_(codes.view(torch.int8)).mul_(numbers)  # a product of two dtypes would allocate a converted copy
 
     def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
-        """Multiply the steps by a share that is a power of two, unless that rounds one of them."""
+        """Multiply the blocks' steps by `share` if it is a power of two and no step is rounded; otherwise return
+        None.
+        """
         if frexp(share)[0] != 0.5 or share > 1:
             return None
         weighted = numbers * share
@@ -290,19 +302,19 @@ class UniformQuantizer(Quantizer):
 
 
 def largest(rows: Tensor, spare: Tensor) -> Tensor:
-    """Return the blocks' largest absolute values (r, 1)."""
+    """Return each block's largest absolute value (r, 1), using `spare` as scratch memory."""
     return torch.abs(rows, out=spare).amax(dim=1, keepdim=True)
 
 
 @dataclass(frozen=True)
 class SignQuantizer(Quantizer):
-    """One bit per entry, its sign, whose blocks differ in the numbers that stand for it."""
+    """Base class of 1-bit quantisers, which send each entry's sign and per-block values to decode it to."""
 
     block: Block = 4096
 
     @property
     def bits(self) -> int:
-        """1."""
+        """One bit per entry."""
         return 1
 
     def bound(self, d: int) -> float:
@@ -310,7 +322,7 @@ class SignQuantizer(Quantizer):
         return 1 - 1 / min(self.block, d) if d else 0.0
 
     def fused(self) -> kernels.Fused:
-        """Return the kernels, which serve `sign` and `one_bit`."""
+        """Return the fused GPU kernels, which `sign` and `one_bit` share."""
         from quorate.exchange.encoding.kernels import signs
 
         return signs
@@ -325,15 +337,15 @@ def sign_bits(rows: Tensor, codes: Tensor, spare: Tensor) -> None:
 
 
 def normal(steps: Tensor, most: float) -> Tensor:
-    """Clamp steps, in place, so that neither a division by them nor `most` times them overflows."""
+    """Clamp quantisation steps in place, so that neither dividing by them nor multiplying them by `most` overflows."""
     numbers = torch.finfo(steps.dtype)
     return steps.clamp_(numbers.tiny, numbers.max / most * (1 - numbers.eps))
 
 
 def widened(codes: Tensor, mantissa: int, bias: int, out: Tensor) -> None:
-    """Write to `out` the numbers that 8-bit codes stand for: a sign, an exponent, and a mantissa of so many bits.
+    """Decode 8-bit floating-point codes, with `mantissa` mantissa bits and the given exponent bias, into `out`.
 
-    Subnormal ones included; the codes that other formats use for infinity and NaN stand for ordinary numbers.
+    Subnormal values are included; the codes that other formats use for infinity and NaN are ordinary values.
     """
     kind = anatomy(out.dtype)
     shift = kind.mantissa - mantissa

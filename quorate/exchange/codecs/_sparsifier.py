@@ -22,14 +22,14 @@ Ratio = Annotated[float, Field(gt=0, le=1)]
 
 
 class Sparsifier(Plain, ABC):
-    """What all sparsifiers share; each one defines which entries it chooses, and the largest number of them."""
+    """Base class of the sparsifiers; each subclass defines which entries it selects, and how many at most."""
 
     exact: ClassVar[bool]
-    """Whether the number of entries is always the largest."""
+    """Whether the sparsifier always selects exactly `at_most` entries."""
 
     @abstractmethod
     def at_most(self, d: int) -> int:
-        """Return the largest number of entries that are chosen of d; at least 1, unless d is 0."""
+        """Return the maximum number of entries that are selected out of d; at least 1, unless d is 0."""
 
     @abstractmethod
     def select(self, x: Tensor, at: StepContext) -> Tensor:
@@ -56,19 +56,19 @@ class Sparsifier(Plain, ABC):
         return x[chosen], (self.encode_indices(chosen, len(x)).to(x.device),), state
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Move the chosen entries out of x, which keeps the others."""
+        """Encode the selected entries and zero them in x, which then holds the residual."""
         chosen = self.select(x, at)
         return top_k.take(x, chosen), (self.encode_indices(chosen, len(x)).to(x.device),), state
 
     def encode_indices(self, indices: Tensor, d: int) -> Tensor:
-        """Return the bytes that hold the indices of chosen entries, each below d."""
+        """Encode the indices of the selected entries, each below d, as bytes."""
         return index_coding.encode(indices, d)
 
     def decode_indices(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
         """Return the indices (k,) of a message's entries, ascending.
 
         Raises:
-            QuorateError: if it is no message of this codec.
+            QuorateError: if the message is not valid for this codec.
         """
         (encoded,) = side
         return index_coding.decode(encoded, len(head), len(like)).to(like.device)
@@ -78,15 +78,15 @@ class Sparsifier(Plain, ABC):
         return like.new_zeros(len(like)).scatter_(0, self.decode_indices(head, side, like), head)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Add the sent entries; O(k)."""
+        """Add `share` times the message's entries to `total`, in O(k)."""
         total.index_add_(0, self.decode_indices(head, side, total), head, alpha=share)
 
 
 def count(ratio: float, d: int) -> int:
-    """Return k, the number of entries that a ratio k / d means: at least 1, unless d is 0."""
+    """Return k, the number of entries for a ratio k / d: at least 1, unless d is 0."""
     return min(d, max(1, round(ratio * d)))
 
 
 def four_thirds(k: int, d: int) -> int:
-    """Return 4 k / 3, the most entries of d that an approximate choice of k entries sends; at least k."""
+    """Return 4 k / 3, capped at d: the most entries that an approximate top-k selection sends."""
     return min(d, 4 * k // 3)

@@ -21,13 +21,14 @@ from quorate.exchange.codecs import Plain, Side, State
 
 @dataclass(frozen=True)
 class Adaptive(Plain):
-    """A placeholder for the least lossy candidate whose messages take next to no time.
+    """A placeholder that is replaced by the least lossy candidate codec whose messages add little time.
 
     Args:
-        enabled: false: updates are sent uncompressed.
-        candidates: from the least to the most lossy: "dense", or a codec with a number for its first setting.
-        fraction: of the computation's time that an exchange may take, and by which a step may be longer than with the
-            fastest candidate.
+        enabled: whether to compress; if false, updates are sent uncompressed.
+        candidates: the codecs to choose from, ordered from least to most lossy: "dense", or a codec's name with a
+            number for its first setting.
+        fraction: the tolerated overhead: the fraction of the computation time that an exchange may take, and by which a
+            step may be longer than with the fastest candidate.
         coding: seconds per entry for encoding and decoding, in a simulation whose [cluster] has no `encoding`; two
             cores of a server took 1 to 6 ns.
     """
@@ -39,10 +40,10 @@ class Adaptive(Plain):
     coding: Seconds = 3e-9
 
     def bound(self, d: int) -> float:
-        """Return 0 if it is switched off.
+        """Return an error bound of 0 if compression is disabled.
 
         Raises:
-            RecipeError: otherwise: a program that needs the bound before the run can't use it.
+            RecipeError: if it is enabled, since the bound is not known before a codec is chosen.
         """
         if self.enabled:
             raise RecipeError(
@@ -64,22 +65,23 @@ class Adaptive(Plain):
         return before
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Return the update itself if switched off.
+        """Return the update unchanged if compression is disabled.
 
         Raises:
-            RunError: otherwise, as no codec has been chosen.
+            RunError: if it is enabled, since no codec has been chosen.
         """
         if self.enabled:
             self._unresolved()
         return x, (), state
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Return the head itself if switched off; see `encode`."""
+        """Return the head unchanged if compression is disabled; otherwise raise, as `encode` does."""
         if self.enabled:
             self._unresolved()
         return head
 
     def _unresolved(self) -> NoReturn:
+        """Raise the error that this placeholder was used before a real codec had been chosen."""
         raise RunError(
             "`adaptive` is a placeholder for a codec: `quorate run` chooses one, or, in your own training loop,"
             " `quorate.engines.own_loop.overlap_tuning`",

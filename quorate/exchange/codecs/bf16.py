@@ -1,7 +1,7 @@
 """bfloat16: every entry in 16 bits with float32's range; the all-reduce sums in bfloat16.
 
 Source: Kalamkar et al., "A study of bfloat16 for deep learning training", 2019, section 2. Exact to 8 significant bits,
-a part of 2**-16 of the squared norm; each addition of the all-reduce rounds as much again.
+an error of 2**-16 of the squared norm; each addition of the all-reduce rounds as much again.
 """
 
 from __future__ import annotations

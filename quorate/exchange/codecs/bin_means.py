@@ -25,19 +25,19 @@ _EDGES = {
     3: (0.5006, 1.050, 1.748),
     4: (0.2582, 0.5224, 0.7996, 1.099, 1.437, 1.844, 2.401),
 }
-"""Positive edges of the bins, in root mean squares of a block, by the number of bits."""
+"""The positive bin edges for each number of bits, in units of a block's root mean square."""
 
 
 @dataclass(frozen=True)
 class BinMeans(Quantizer):
-    """Send the number of each entry's bin, and the mean of each bin.
+    """Send the index of each entry's bin, and the mean of each bin.
 
     Args:
-        bits: of a number, from 2 to 4.
-        block: entries that share the means.
+        bits: bits per entry, from 2 to 4.
+        block: number of entries that share the means.
 
     Raises:
-        RecipeError: if there are fewer or more bits, or the block is no multiple of 8.
+        RecipeError: if `bits` is out of range, or `block` is not a multiple of 8.
     """
 
     bits: Annotated[int, Field(ge=2, le=4)] = 4
@@ -58,7 +58,7 @@ class BinMeans(Quantizer):
         return 1 - 1 / min(self.block, d) if d else 0.0
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Find the bins, and their means; entries are divided by the largest before, so that no sum overflows."""
+        """Assign entries to bins and compute the bin means; entries are first scaled down so that no sum overflows."""
         scale = largest(rows, spare).clamp_min_(torch.finfo(rows.dtype).tiny)
         torch.mul(rows, scale.reciprocal(), out=spare)
         unit = torch.linalg.vector_norm(spare, dim=1, keepdim=True).mul_(rows.shape[1] ** -0.5).clamp_min_(1e-6)

@@ -26,10 +26,10 @@ from quorate.exchange.encoding import index_coding, top_k
 
 @dataclass(frozen=True)
 class BlockTopK(Sparsifier):
-    """Send the entry of the largest absolute value of each block.
+    """Send the entry with the largest absolute value in each block.
 
     Args:
-        block: entries of a block; the last block may be shorter. An index takes log2(block) bits.
+        block: number of entries per block; the last block may be shorter. An index takes log2(block) bits.
     """
 
     block: Annotated[int, Field(ge=2, le=index_coding.LARGEST)] = 1024
@@ -49,7 +49,7 @@ class BlockTopK(Sparsifier):
         return like.new_empty(k), like.new_empty((k * self._bits + 7) // 8, dtype=index_coding.DTYPE)
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
-        """Return the index of the largest of each block, ascending."""
+        """Return the index of the largest-magnitude entry of each block, ascending."""
         return top_k.largest_of_blocks(x, self.block)
 
     def encode_indices(self, indices: Tensor, d: int) -> Tensor:
@@ -60,7 +60,7 @@ class BlockTopK(Sparsifier):
         """Return the indices (k,) of a message's entries, ascending.
 
         Raises:
-            QuorateError: if it is no message of this codec.
+            QuorateError: if the message is not valid for this codec.
         """
         (encoded,) = side
         expected, got = self.emits(like.to("meta")), (head, encoded)

@@ -25,9 +25,10 @@ from quorate.exchange.codecs.identity import Identity
 
 @dataclass(frozen=True)
 class Chain:
-    """Codecs one after another; their side information travels together, in the same order.
+    """Codecs applied one after another; their side information is concatenated in the same order.
 
-    If the head of a codec may have any number of rows, and another codec follows, that number is sent after its side.
+    If a codec's head has a variable number of rows and another codec follows, the row count is sent after its side
+    information.
     """
 
     parts: tuple[Codec, ...]
@@ -36,7 +37,7 @@ class Chain:
         return ", then ".join(map(str, self.parts)) or "identity"
 
     def wire(self, before: MessageProperties) -> MessageProperties:
-        """Fold the properties over the codecs."""
+        """Pass the message properties through each codec in turn, checking that they can be chained."""
         for part in self.parts:
             require(
                 len(self.parts) == 1 or not part.alone,
@@ -53,14 +54,14 @@ class Chain:
 
     @property
     def unbiased(self) -> bool:
-        """Whether all codecs are."""
+        """Whether all codecs of the chain are unbiased."""
         return all(part.unbiased for part in self.parts)
 
     def bound(self, d: int) -> float:
-        """Return the bound of the only lossy codec; if there are two, a bound is known where a sparsifier comes first.
+        """Return the chain's error bound: known if one codec is lossy, or if two are and the first is a sparsifier.
 
-        The residual of a sparsifier, at most a part b of the squared norm, and the error of another codec of bound c
-        on the chosen entries are orthogonal: b + c (1 - b), or c if that is more than 1.
+        The residual of a sparsifier, at most a fraction b of the squared norm, is orthogonal to the error of another
+        codec with bound c on the selected entries. The bound is b + c (1 - b), or c if that is more than 1.
         """
         like, bounds = torch.empty(d, device="meta"), []
         for part in self.parts:
@@ -77,7 +78,7 @@ class Chain:
         return replace(self, parts=(self.parts[0].laid_out(layout), *self.parts[1:])) if self.parts else self
 
     def init(self, like: Tensor) -> State:
-        """Return each codec's state under its position.
+        """Return each codec's initial state, keyed by its position in the chain.
 
         Raises:
             RecipeError: if a codec keeps a state per entry, but is given other entries in every step.
@@ -108,7 +109,7 @@ class Chain:
         return Ragged((like.to("meta"), *[each.to("meta") for each in sides])) if ragged else (like, *sides)
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Encode the head of each codec by the next."""
+        """Apply the codecs in order, each to the head that the previous one emits."""
         return self._encode(x, state, at, 0)
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
@@ -129,7 +130,7 @@ class Chain:
         return head, (*side, *count, *further), {"0": {}, **state}
 
     def _encode(self, x: Tensor, state: State, at: StepContext, start: int) -> tuple[Tensor, Side, State]:
-        """Encode by the codecs from position `start` on."""
+        """Apply the codecs from position `start` on; return the final head, all side information and the new states."""
         sides: Side = ()
         after: dict[str, State] = {}
         for position, part in enumerate(self.parts[start:], start):
@@ -142,15 +143,15 @@ class Chain:
 
     @staticmethod
     def _row_count(part: Codec, like: Tensor, head: Tensor) -> Side:
-        """Return the number of rows of a head, to be sent, if it may be any."""
+        """Return the head's row count as side information if the codec's messages are ragged; otherwise nothing."""
         return (torch.tensor([len(head)], dtype=torch.int32),) if isinstance(part.emits(like), Ragged) else ()
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Decode by the codecs in the opposite order."""
+        """Decode a message by applying the codecs in reverse order."""
         return self._decode(head, side, like, at, self.parts)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Decode by all codecs but the first, which adds."""
+        """Decode a message down to the first codec, which adds `share` times the result to `total`."""
         if not self.parts:
             total.add_(head, alpha=share)
             return
@@ -165,7 +166,7 @@ class Chain:
         return first.decode_indices(values, own, like), values
 
     def _first(self, side: Side, like: Tensor, parts: Sequence[Codec]) -> tuple[Codec, Side, Tensor, Side]:
-        """Return the first of some codecs, its own side, a tensor like its head, and the sides of the others."""
+        """Return the first codec of `parts`, its side information, a template of its head, and the remaining sides."""
         first, emitted = parts[0], parts[0].emits(like)
         width = len(emitted) - 1
         if not isinstance(emitted, Ragged) or len(parts) == 1:
@@ -176,6 +177,7 @@ class Chain:
         return first, side[:width], like.new_empty(rows, dtype=emitted[0].dtype), side[width + 1 :]
 
     def _decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext, parts: Sequence[Codec]) -> Tensor:
+        """Decode a message through the given codecs, last one first."""
         if not parts:
             return head
         first, own, inner, rest = self._first(side, like, parts)

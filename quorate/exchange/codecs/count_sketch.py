@@ -40,10 +40,11 @@ class CountSketch(CollectiveCodecBase):
     found, which single gradients seldom have. An update that is no longer than its sketch is sent uncompressed.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        rows: of the table.
-        cells: the least number of columns per entry of the result; rounded up so that columns are a power of two.
-        error_feedback: add the residual to the next sketch.
+        ratio: the fraction of the entries that is sent, k / d.
+        rows: number of rows (hash functions) of the sketch.
+        cells: the minimum number of columns per entry of the result; rounded up so that the number of columns is a
+            power of two.
+        error_feedback: whether to add the residual to the next sketch.
     """
 
     ratio: Annotated[float, Field(gt=0, le=1)] = 0.001
@@ -56,7 +57,7 @@ class CountSketch(CollectiveCodecBase):
         return self.rows, 1 << max(1, round(self.cells * count(self.ratio, d)) - 1).bit_length()
 
     def sketches(self, d: int) -> bool:
-        """Return whether an update of shape (d,) is longer than its table."""
+        """Return whether an update of length d is sketched, i.e. is longer than its sketch would be."""
         rows, columns = self.shape(d)
         return rows * columns < d
 
@@ -71,11 +72,11 @@ class CountSketch(CollectiveCodecBase):
         return (like.new_empty(self.shape(len(like))),) if self.sketches(len(like)) else (like,)
 
     def sketch(self, indices: Tensor | None, values: Tensor, shape: tuple[int, int], rand: Rand) -> Tensor:
-        """Return the table (rows, columns) of a vector's entries.
+        """Compute the count sketch (rows, columns) of a vector's entries.
 
         Args:
-            indices: (k,), int64, of the values; None: 0 .. k - 1.
-            rand: of the hashes; sketches of one stream add up.
+            indices: the positions (k,) of the values, int64; None: 0 .. k - 1.
+            rand: the random stream of the hash functions; sketches from the same stream can be added.
         """
         tables = values.new_zeros(shape[0], 2 * shape[1])  # sums of the entries with the sign +, and of those with -
         for table, chunk, cells in _hashed(indices, tables, len(values), rand):
@@ -85,7 +86,7 @@ class CountSketch(CollectiveCodecBase):
         return sums
 
     def estimated(self, sketch: Tensor, out: Tensor, rand: Rand) -> Tensor:
-        """Write the estimates of the entries 0 .. d - 1 that a table was made of into a vector (d,); return it."""
+        """Estimate all d entries of the vector behind a sketch, write them to `out` (d,), and return it."""
         tables, estimates = torch.cat([sketch, -sketch], dim=1), []
         for table, chunk, cells in _hashed(None, tables, len(out), rand):
             estimates.append(table.index_select(0, cells))
@@ -97,7 +98,7 @@ class CountSketch(CollectiveCodecBase):
     async def meet(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, collective: Collective
     ) -> tuple[Tensor, State]:
-        """Sum the sketches, and estimate; see `quorate.exchange.codecs.CollectiveCodec`.
+        """All-reduce the workers' sketches, and recover the k largest entries of the summed update.
 
         The estimates use the update's memory; other memory is O(k).
         """
@@ -119,7 +120,7 @@ class CountSketch(CollectiveCodecBase):
 
 
 def _hashed(indices: Tensor | None, tables: Tensor, numel: int, rand: Rand) -> Iterator[tuple[Tensor, slice, Tensor]]:
-    """Yield (a row, a chunk of the entries, the cell in the row of each), all rows of a chunk after one another.
+    """Yield (sketch row, slice of entries, each entry's cell in that row), for all rows of one chunk at a time.
 
     The cell is the highest bits of a * index + b modulo 2**64, for random a and b: any two entries' cells are
     independent. `tables` has a power of two of columns, at least 2.

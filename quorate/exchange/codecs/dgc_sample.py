@@ -21,12 +21,12 @@ _JUST_BELOW = 1 - 2**-20  # so that the sample's own entry is among those that e
 
 @dataclass(frozen=True)
 class DgcSample(Sparsifier):
-    """Send about k entries of the largest absolute values; exactly k if more than 4 k / 3 exceed the threshold.
+    """Send about k entries with the largest absolute values; exactly k if more than 4 k / 3 exceed the threshold.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        sample: the part of the entries that the threshold is estimated from, drawn with replacement; the source takes
-            0.001 to 0.01. The number of entries chosen errs by about 1 / sqrt(sample * k) of k.
+        ratio: the fraction of the entries that is sent, k / d.
+        sample: the fraction of the entries from which the threshold is estimated, drawn with replacement; the paper
+            uses 0.001 to 0.01. The relative error of the number of selected entries is about 1 / sqrt(sample * k).
     """
 
     ratio: Ratio = 0.001
@@ -42,7 +42,7 @@ class DgcSample(Sparsifier):
         return 1 - 1 / d if d else 0.0
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
-        """Return the indices of the entries from the threshold on, ascending."""
+        """Return the indices of the entries that reach a threshold estimated from a random sample, ascending."""
         d, k, size = len(x), count(self.ratio, len(x)), count(self.sample, len(x))
         if not d:
             return torch.empty(0, dtype=torch.int64, device=x.device)

@@ -1,12 +1,12 @@
-"""Error feedback: the residual, what a message leaves out of an update, is added to the next update.
+"""Error feedback: the residual, the part of an update that a message leaves out, is added to the next update.
 
-It wraps the codecs that follow it. With momentum it accumulates what the optimizer's momentum would have made of each
-entry, and resets the velocity of entries that were sent (momentum correction with factor masking): then leave the
-optimizer's own momentum out.
+It wraps the codecs that follow it. With momentum, it accumulates each entry's velocity as the optimizer would have, and
+resets the velocity of entries that were sent (momentum correction with factor masking); then turn off the optimizer's
+own momentum.
 
-A codec that draws random numbers may err by more than the update: by up to b > 1 times its square, in expectation, and
-the residual would grow from step to step. Then 1 / (1 + b) times its message is sent. That contracts: for a codec C
-that is unbiased, ||x - C(x) / (1 + b)||^2 is b / (1 + b) times ||x||^2 at most.
+A randomised codec's error may exceed the update: up to b > 1 times its squared norm, in expectation, and the residual
+would grow from step to step. Then its message is scaled by 1 / (1 + b). That makes it a contraction: for an unbiased
+codec C, ||x - C(x) / (1 + b)||^2 is at most b / (1 + b) times ||x||^2.
 
 Source: Karimireddy et al., "Error feedback fixes SignSGD and other gradient compression schemes", ICML 2019, algorithm
 1. Momentum correction and warm-up: Lin et al., "Deep gradient compression", ICLR 2018, sections 3.1 to 3.3. Scaling:
@@ -47,16 +47,18 @@ class SumTaker(Protocol):
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
     ) -> tuple[Tensor, Side, bool] | None:
-        """Compute `take(residual.add_(update))`.
+        """Add the update to the residual, encode the sum, and keep the rest as the residual, all in one pass.
+
+        This equals `take(residual.add_(update))`.
 
         Args:
-            residual: (d,), float32, contiguous, on the CPU.
-            update: like the residual; it is given away, and may hold NaN or infinity.
-            require_finite: raises an error for the first entry of a tensor (d,) that is not finite. If the update may
-                have one, it is called with the update or the sum.
+            residual: the residual (d,): float32, contiguous, on the CPU.
+            update: the update, of the same form; it is donated, and may contain NaN or infinity.
+            require_finite: a function that raises an error for the first non-finite entry of a tensor (d,). If the
+                update may have one, it is called with the update or the sum.
 
         Returns:
-            Head, side, and whether the update has been set to zero; None if nothing was done.
+            The head, the side, and whether the update has been set to zero; None if nothing was done.
         """
 
 
@@ -65,13 +67,13 @@ class ErrorFeedback:
     """Add the residual to each update before it is encoded, and keep the new residual.
 
     Args:
-        codec: what encodes the sum of update and residual.
-        momentum: of the update, in place of the optimizer's own; from 0 (none) to below 1.
-        warm_up: steps in which the ratio of a sparsifier falls from a quarter to its own, by equal factors.
-        decay: factor of the residual in each step, from above 0 to 1; SparseLoCo has 0.95.
+        codec: the codec that encodes the sum of update and residual.
+        momentum: momentum applied to the update, in place of the optimizer's own; from 0 (none) to below 1.
+        warm_up: number of steps in which a sparsifier's ratio falls geometrically from a quarter to its own value.
+        decay: the factor by which the residual is multiplied in each step, above 0 and at most 1; SparseLoCo uses 0.95.
 
     Raises:
-        RecipeError: if a warm-up or momentum is set, but the codec is no sparsifier that it could apply to.
+        RecipeError: if a warm-up or momentum is set, but the codec is not a sparsifier that supports it.
     """
 
     codec: Codec
@@ -106,7 +108,7 @@ class ErrorFeedback:
         )
         require(
             not isinstance(self.codec, ErrorFeedback),
-            "error_feedback stands twice, but the first one leaves no residual to the second",
+            "error_feedback is listed twice, but the first one leaves no residual to the second",
             'leave out one [[codec]] name = "error_feedback"',
         )
         require(
@@ -128,7 +130,9 @@ class ErrorFeedback:
         return self.codec.alone
 
     def bound(self, d: int) -> float:
-        """Return the codec's, of the first step; b / (1 + b) of one that is scaled, or 1 if it is biased."""
+        """Return the wrapped codec's first-step bound b; if its messages are scaled, b / (1 + b), or 1 if it is
+        biased.
+        """
         codec = self._at(0)
         bound, scale = codec.bound(d), _scale(codec, d)
         return bound if scale == 1 else bound * scale if codec.unbiased else 1.0
@@ -184,19 +188,19 @@ class ErrorFeedback:
         return cast("SumTaker", codec).take_sum(residual, x, at, require_finite)
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Leave nothing in x: all of it is in the message or in this codec's own residual."""
+        """Encode x and set it to zero, since all of it is now in the message or in this codec's own residual."""
         head, side, state = self.encode(x, state, at)
         x.zero_()
         return head, side, state
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        """Decode by the codec, and scale."""
+        """Decode a message with the wrapped codec, and apply the stabilising scale factor, if any."""
         codec = self._at(at.step)
         decoded, scale = codec.decode(head, side, like, at), _scale(codec, len(like))
         return decoded if scale == 1 else decoded.mul_(scale)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Add by the codec, scaled."""
+        """Add a message to `total` with the wrapped codec, times `share` and the stabilising scale factor."""
         codec = self._at(at.step)
         codec.add(total, head, side, share * _scale(codec, len(total)), at)
 
@@ -206,15 +210,17 @@ class ErrorFeedback:
         return state
 
     def _ratio(self, step: int) -> float:
+        """Return the sparsifier's ratio in a warm-up step, falling geometrically from 0.25 to its own."""
         sparsifier = sparsifier_of(self.codec)
         own: float = getattr(sparsifier, "ratio", 1.0)
         return max(own, _FIRST_RATIO * (own / _FIRST_RATIO) ** (step / self.warm_up)) if own < _FIRST_RATIO else own
 
     def _at(self, step: int) -> Codec:
-        """Return the codec of a step: in the warm-up, with another ratio."""
+        """Return the wrapped codec for a step; during the warm-up, with a larger ratio."""
         return self._with_ratio(self._ratio(step)) if step < self.warm_up else self.codec
 
     def _with_ratio(self, ratio: float) -> Codec:
+        """Return the wrapped codec with its sparsifier's ratio replaced."""
         if isinstance(self.codec, Chain):
             first, *rest = self.codec.parts
             return Chain((replace(first, ratio=ratio), *rest))  # type: ignore[type-var]
@@ -223,14 +229,14 @@ class ErrorFeedback:
 
 @lru_cache(maxsize=256)
 def _scale(codec: Codec, d: int) -> float:
-    """Return the factor of a codec's messages with which its error is no longer than the update; 1 for most codecs."""
+    """Return the factor for a codec's messages that keeps its error below the update's norm; 1 for most codecs."""
     bound = codec.bound(d)
     diverges = bound >= 1 if codec.unbiased else bound > 1
     return 1 / (1 + bound) if diverges and bound < inf else 1.0
 
 
 def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
-    """Return the quantiser that decodes a codec's messages of d entries, and their factor; None if there is none."""
+    """Return the quantiser that decodes a codec's messages of d entries, and their scale; None if there is none."""
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 
     inner, scale = (codec.codec, _scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
@@ -238,13 +244,13 @@ def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
 
 
 def parts_of(codec: Codec) -> tuple[Codec, ...]:
-    """Return the codecs that follow one another in a codec, without the error feedback around them."""
+    """Return the sequence of codecs inside a codec, unwrapping error feedback and chains."""
     inner = codec.codec if isinstance(codec, ErrorFeedback) else codec
     return inner.parts if isinstance(inner, Chain) else (inner,)
 
 
 def sparsifier_of(codec: Codec) -> Sparsifier | None:
-    """Return the sparsifier that a codec begins with; None if its messages are not some entries and their indices."""
+    """Return the sparsifier that a codec begins with; None if its first stage is not a sparsifier."""
     first = next(iter(parts_of(codec)), None)
     return first if isinstance(first, Sparsifier) else None
 
@@ -263,7 +269,7 @@ def entries(codec: Codec, head: Tensor, side: Side, like: Tensor, at: StepContex
 
 
 def __getattr__(name: str) -> Any:
-    """Make `EXAMPLES` only when the laws read them, as they need other codecs."""
+    """Build `EXAMPLES` lazily, when the law tests read them, since they import other codecs."""
     if name != "EXAMPLES":
         raise AttributeError(f"module `{__name__}` has no attribute `{name}`")
     from quorate.exchange.codecs.qsgd import Qsgd

@@ -1,6 +1,6 @@
 """Half precision: every entry in 16 bits; the all-reduce sums in half precision.
 
-Source: IEEE 754-2008, binary16. Exact to 11 significant bits, a part of 2**-22 of the squared norm, for entries from
+Source: IEEE 754-2008, binary16. Exact to 11 significant bits, an error of 2**-22 of the squared norm, for entries from
 6.1e-5 to 65,504 over the number of workers; larger ones are clamped, and those below 3e-8 become 0.
 """
 

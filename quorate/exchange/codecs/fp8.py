@@ -1,4 +1,4 @@
-"""8-bit floating-point numbers (E4M3) by blocks, scaled so that a block's largest is the format's: 448.
+"""8-bit floating-point numbers (E4M3) by blocks, each scaled so that its largest value is the format's maximum, 448.
 
 Source: Micikevicius et al., "FP8 formats for deep learning", 2022, table 1. A relative error of at most 1/17 for an
 entry above 1/28,672 of the block's largest, where `int8` has an absolute one.
@@ -22,27 +22,29 @@ class Fp8(Quantizer):
     """Send one byte per entry and a scale per block; biased.
 
     Args:
-        block: entries that share a scale.
+        block: number of entries that share a scale.
     """
 
     block: Block = 1024
 
     @property
     def bits(self) -> int:
-        """8."""
+        """Eight bits per entry."""
         return 8
 
     def bound(self, d: int) -> float:
-        """Return (1/17)^2 for numbers of four significant bits, and what subnormal ones may add."""
+        """Return the error bound: (1/17)^2 for values with four significant bits, plus the error of subnormal
+        values.
+        """
         return (1 / 17) ** 2 + max(0, min(self.block, d) - 1) * (_SUBNORMAL / _LARGEST) ** 2 if d else 0.0
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Round to the nearest; see `Quantizer`."""
+        """Scale each block, and round its entries to the nearest float8 value; see `Quantizer`."""
         numbers.copy_(normal(largest(rows, spare).div_(_LARGEST), _LARGEST))
         torch.mul(rows, numbers.reciprocal(), out=spare)
         codes.view(torch.float8_e4m3fn).copy_(spare)
 
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
-        """Multiply by the scale."""
+        """Decode the float8 codes, and multiply them by each block's scale."""
         widened(codes, 3, 7, out)
         out.mul_(numbers)

@@ -32,14 +32,15 @@ _SHORT = 10_000  # entries; of fewer, torch finds the largest faster than a samp
 
 @dataclass(frozen=True)
 class GaussianK(Sparsifier):
-    """Send about k entries of the largest absolute values: all above one threshold, but at most 4 k / 3.
+    """Send about k entries with the largest absolute values: all above a threshold, but at most 4 k / 3.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        corrections: how often the threshold is halved if fewer than 2 k / 3 exceed it, or multiplied by 1.5 if more
-            than 4 k / 3 do.
-        sample: the smallest size of the sample for mean and deviation; of an update with fewer than twice as many
-            entries, all are read. The deviation of 65,536 normal numbers errs by 0.3 %; a correction is by 50 %.
+        ratio: the fraction of the entries that is sent, k / d.
+        corrections: how often the threshold may be corrected: halved if fewer than 2 k / 3 entries exceed it, or
+            multiplied by 1.5 if more than 4 k / 3 do.
+        sample: the minimum sample size for estimating mean and standard deviation; an update with fewer than twice as
+            many entries is read in full. With 65,536 normal values the deviation errs by 0.3 %; a correction changes
+            the threshold by 50 %.
     """
 
     ratio: Ratio = 0.001
@@ -52,7 +53,7 @@ class GaussianK(Sparsifier):
         return four_thirds(count(self.ratio, d), d)
 
     def bound(self, d: int) -> float:
-        """Return 1: perhaps no entry is chosen, if they are far from distributed normally."""
+        """Return the error bound 1, since no entry may be selected if the distribution is far from normal."""
         return 1.0 if d else 0.0
 
     def bell_shaped_bound(self, d: int) -> float:
@@ -62,7 +63,7 @@ class GaussianK(Sparsifier):
     def select(self, x: Tensor, at: StepContext) -> Tensor:
         """Return the indices of the entries above the threshold, ascending.
 
-        Counts are compared with 4 k / 3 at most, so it is enough to know one more than that of the largest entries.
+        Counts are only ever compared with 4 k / 3 or less, so it is enough to find the 4 k / 3 + 1 largest entries.
         """
         d, k = len(x), count(self.ratio, len(x))
         if not d:

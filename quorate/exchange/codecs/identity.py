@@ -18,7 +18,7 @@ class Identity(Plain):
     unbiased: ClassVar[bool] = True
 
     def bound(self, d: int) -> float:
-        """Return 0."""
+        """Return the error bound 0, since nothing is lost."""
         return 0.0
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:

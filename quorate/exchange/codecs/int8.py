@@ -23,8 +23,8 @@ class Int8(UniformQuantizer):
     """Send one byte per entry, and a scale per block.
 
     Args:
-        block: entries that share a scale.
-        stochastic: round up or down at random, so that the codec is unbiased; four times slower.
+        block: number of entries that share a scale.
+        stochastic: whether to round up or down at random, which makes the codec unbiased but four times slower.
     """
 
     block: Block = 1024
@@ -32,28 +32,28 @@ class Int8(UniformQuantizer):
 
     @property
     def most(self) -> int:
-        """127."""
+        """The largest code, 127."""
         return 127
 
     @property
     def random(self) -> bool:  # type: ignore[override]
-        """Whether it is stochastic."""
+        """Whether the codec draws random bits, which it does with stochastic rounding."""
         return self.stochastic
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """Whether it is stochastic."""
+        """Whether the codec is unbiased, which it is with stochastic rounding."""
         return self.stochastic
 
     def bound(self, d: int) -> float:
-        """Return the square of half a step, for all entries of a block but the largest.
+        """Return the error bound: half a step squared, for all entries of a block except the largest.
 
-        So much is the error of stochastic rounding, in expectation, of an entry halfway between two multiples.
+        That is also the expected error of stochastic rounding, for an entry halfway between two levels.
         """
         return max(0, min(self.block, d) - 1) / (4 * 127**2)
 
     def fused(self) -> Fused | None:
-        """Return the kernels for rounding to the nearest."""
+        """Return the fused GPU kernels; None with stochastic rounding."""
         if self.stochastic:
             return None
         from quorate.exchange.encoding.kernels import int8
@@ -61,13 +61,15 @@ class Int8(UniformQuantizer):
         return int8
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
-        """Return the largest absolute values."""
+        """Return each block's largest absolute value."""
         return largest(rows, spare)
 
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
     ) -> tuple[Tensor, Side, bool] | None:
-        """Add, quantise and subtract each piece while it is in the cache; see `SumTaker`."""
+        """Add the update to the residual, quantise, and subtract the result, one cached chunk at a time; see
+        `SumTaker`.
+        """
         if self.stochastic:
             return None
         head, steps = self.emits(residual)

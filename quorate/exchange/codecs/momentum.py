@@ -19,12 +19,12 @@ from quorate.exchange.codecs import Plain, Side, State
 
 @dataclass(frozen=True)
 class Momentum(Plain):
-    """Send m <- beta m + (1 - beta) x for each update x, from m = 0 on.
+    """Send the running mean m <- beta m + (1 - beta) x of the updates x, starting from m = 0.
 
     Honest updates then differ less, so that robust aggregators withstand more. Leave out the optimizer's own momentum.
 
     Args:
-        beta: the share of the past, from 0 to below 1.
+        beta: the weight of the previous mean, from 0 to below 1.
 
     Raises:
         RecipeError: if beta is out of range.
@@ -34,7 +34,7 @@ class Momentum(Plain):
 
     def __post_init__(self) -> None:
         if not 0 <= self.beta < 1:
-            raise RecipeError(f"`beta` is from 0 to below 1; got {self.beta}", "beta = 0.9")
+            raise RecipeError(f"`beta` must be from 0 to below 1; got {self.beta}", "beta = 0.9")
 
     def init(self, like: Tensor) -> State:
         """Return a running mean of 0."""

@@ -27,7 +27,7 @@ class Natural(Quantizer):
     clamped to it; all others are unbiased.
 
     Args:
-        block: entries that share a scale.
+        block: number of entries that share a scale.
     """
 
     block: Block = 4096
@@ -36,15 +36,15 @@ class Natural(Quantizer):
 
     @property
     def bits(self) -> int:
-        """8."""
+        """Eight bits per entry."""
         return 8
 
     def bound(self, d: int) -> float:
-        """Return 1/8, by the source's theorem 1."""
+        """Return the error bound 1/8, from theorem 1 of the paper."""
         return 1 / 8
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Add random bits to the mantissas, whose carry rounds the exponents up; see `Quantizer`."""
+        """Round stochastically to powers of two, by adding random bits to each mantissa and keeping the exponent."""
         assert chance is not None
         kind = anatomy(rows.dtype)
         ends = largest(rows, spare).view(kind.integer).bitwise_right_shift_(kind.mantissa)

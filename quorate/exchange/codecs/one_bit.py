@@ -18,16 +18,16 @@ from quorate.exchange.codecs._quantizer import SignQuantizer, sign_bits
 
 @dataclass(frozen=True)
 class OneBit(SignQuantizer):
-    """Send one bit per entry, its sign, and two means per block: of the other entries, and of the negative ones.
+    """Send one bit per entry, its sign, and two means per block: of the non-negative and of the negative entries.
 
     Args:
-        block: entries that share the means.
+        block: number of entries that share the means.
     """
 
     width: ClassVar[int] = 2
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Take the sign bits, and the means; see `Quantizer`."""
+        """Write each entry's sign bit, and each block's means of the non-negative and the negative entries."""
         sign_bits(rows, codes, spare)
         below = spare.copy_(codes).sum(dim=1).clamp_min_(1)
         above = rows.shape[1] - spare.sum(dim=1)

@@ -32,7 +32,7 @@ from quorate.exchange.collectives import Collective
 
 
 class _Stack(NamedTuple):
-    """Matrices of one shape, evenly spaced in an update of shape (d,)."""
+    """A batch of matrices of one shape, evenly spaced within a flat update (d,)."""
 
     number: int
     rows: int
@@ -41,12 +41,12 @@ class _Stack(NamedTuple):
     spacing: int
 
     def of(self, x: Tensor) -> Tensor:
-        """Return a view of shape (number, rows, columns)."""
+        """Return the stack's matrices as a view (number, rows, columns) of a flat update."""
         shape, strides = (self.number, self.rows, self.columns), (self.spacing, self.columns, 1)
         return x.as_strided(shape, strides, x.storage_offset() + self.offset)
 
     def side(self, right: bool) -> int:
-        """Return the length of the right factor's columns, or of the left one's."""
+        """Return the matrices' number of columns for the right factor, or their number of rows for the left one."""
         return self.columns if right else self.rows
 
 
@@ -57,11 +57,11 @@ class _Plan(NamedTuple):
     whole: tuple[slice, ...]
 
     def length(self, right: bool) -> int:
-        """Return how many rows all right factors, or all left ones, have together."""
+        """Return the total number of rows of all right factors, or of all left factors."""
         return sum(stack.number * stack.side(right) for stack in self.stacks)
 
     def uncompressed(self, x: Tensor) -> list[Tensor]:
-        """Return views of the uncompressed entries."""
+        """Return views of the slices of x that are sent uncompressed."""
         return [x[each] for each in self.whole]
 
     def factors(self, flat: Tensor, right: bool, rank: int) -> list[Tensor]:
@@ -85,13 +85,14 @@ class PowerSgd(CollectiveCodecBase):
     workers whose machines compute alike end with the same bits.
 
     Args:
-        rank: columns of each factor.
-        warm_start: start with the factors of the last update, instead of random ones.
-        error_feedback: add the residual to the next update.
-        alternate: one all-reduce per update: of P, with Q fixed, in even steps, and of Q, with P fixed, in odd ones.
+        rank: the rank of the approximation, i.e. the number of columns of each factor.
+        warm_start: whether to start from the factors of the last update, instead of random ones.
+        error_feedback: whether to add the residual to the next update.
+        alternate: whether to use one all-reduce per update: of P with Q fixed in even steps, and of Q with P fixed in
+            odd ones.
 
     Raises:
-        RecipeError: if factors alternate, but are not kept.
+        RecipeError: if `alternate` is set without `warm_start`.
     """
 
     rank: Annotated[int, Field(ge=1)] = 1
@@ -108,15 +109,15 @@ class PowerSgd(CollectiveCodecBase):
         return self.rank, self.warm_start, self.error_feedback, self.alternate
 
     def bound(self, d: int) -> float:
-        """Return 1: the decoded update is a projection of the update."""
+        """Return the error bound 1, since the decoded update is a projection of the update."""
         return 1.0
 
     def laid_out(self, layout: Layout) -> Self:
-        """Use the parameters' own shapes."""
+        """Return a variant of this codec that factorises each parameter in its own shape."""
         return _LaidOut(*self._settings, layout=layout)  # type: ignore[return-value]
 
     def plan(self, d: int) -> _Plan:
-        """Reshape an update of shape (d,) into a matrix, as square as possible."""
+        """Plan how an update of shape (d,) is factorised: as one matrix that is as square as possible."""
         rows = math.isqrt(d)
         return _planned([(torch.Size((rows, d // rows)), 0), (torch.Size((d % rows,)), d - d % rows)], self.rank)
 
@@ -147,7 +148,7 @@ class PowerSgd(CollectiveCodecBase):
     async def meet(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, collective: Collective
     ) -> tuple[Tensor, State]:
-        """Send P, then Q; see `quorate.exchange.codecs.CollectiveCodec`.
+        """All-reduce the factor P, then Q, and return their product; see `quorate.exchange.codecs.CollectiveCodec`.
 
         Passes over d entries: add the update to the residual, compute P and Q from it, subtract their product while the
         second all-reduce is running, and write the sum.
@@ -187,17 +188,18 @@ class PowerSgd(CollectiveCodecBase):
         return update, {**after, "q": _normal(factors, x)} if self.warm_start else after
 
     def _random(self, like: Tensor, right: bool, rand: Rand) -> Tensor:
-        """Return flat factors that are the same on all workers and devices."""
+        """Return random flat factors that are the same on all workers and devices."""
         length = self.rank * self.plan(len(like)).length(right)
         return torch.randn(length, generator=rand.fold("power_sgd", int(right)).generator()).to(like)
 
     def _bases(self, plan: _Plan, flat: Tensor, right: bool) -> list[Tensor]:
+        """Return an orthonormal basis for each stack's factors in a flat tensor."""
         return [_orthonormal(each) for each in plan.factors(flat, right, self.rank)]
 
 
 @dataclass(frozen=True, repr=False)
 class _LaidOut(PowerSgd):
-    """PowerSGD of updates with a known layout."""
+    """PowerSGD for updates with a known parameter layout."""
 
     layout: Layout = field(kw_only=True, repr=False)
 
@@ -205,7 +207,9 @@ class _LaidOut(PowerSgd):
         return repr(PowerSgd(*self._settings))
 
     def plan(self, d: int) -> _Plan:
-        """Use the parameters as matrices (first dimension, all others), if the update has all of them."""
+        """Plan to factorise each parameter as a matrix (first dimension, all others), if the update covers the
+        layout.
+        """
         return self._of_layout if d == self.layout.numel else super().plan(d)
 
     @cached_property
@@ -214,7 +218,7 @@ class _LaidOut(PowerSgd):
 
 
 def _planned(places: Sequence[tuple[torch.Size, int]], rank: int) -> _Plan:
-    """Divide tensors of (shape, offset) into matrices that are longer than their factors, and other entries."""
+    """Sort tensors, given as (shape, offset), into matrices that are worth factorising and uncompressed slices."""
     matrices: dict[tuple[int, int], list[int]] = {}
     whole: list[slice] = []
     for shape, offset in places:
@@ -230,7 +234,7 @@ def _planned(places: Sequence[tuple[torch.Size, int]], rank: int) -> _Plan:
 
 
 def _evenly_spaced(offsets: Sequence[int]) -> Iterator[tuple[int, int, int]]:
-    """Yield (count, first, spacing) of runs that make up ascending offsets."""
+    """Split ascending offsets into evenly spaced runs, and yield (count, first offset, spacing) for each."""
     while offsets:
         spacing = offsets[1] - offsets[0] if len(offsets) > 1 else 0
         count = 1
@@ -241,7 +245,7 @@ def _evenly_spaced(offsets: Sequence[int]) -> Iterator[tuple[int, int, int]]:
 
 
 def _projected(plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, whole: Sequence[Tensor] = ()) -> Tensor:
-    """Return one flat message of M B^T, or, if the bases are left factors, B M, and of the uncompressed entries."""
+    """Build a flat message of each matrix's projection, M B^T for right bases or B M for left, followed by `whole`."""
     rank = bases[0].shape[1] if bases else 0
     length = rank * plan.length(not right)
     message = x.new_empty(length + sum(len(each) for each in whole))
@@ -256,25 +260,26 @@ def _projected(plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, who
 def _products(
     plan: _Plan, x: Tensor, bases: Sequence[Tensor], factors: Sequence[Tensor], right: bool
 ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-    """Yield (matrices in x, their left factors, their right factors)."""
+    """Yield for each stack its matrices in x, their left factors and their right factors."""
     for stack, base, factor in zip(plan.stacks, bases, factors, strict=True):
         yield (stack.of(x), factor, base) if right else (stack.of(x), base, factor)
 
 
 def _spread(flat: Tensor, entries: Sequence[Tensor]) -> None:
+    """Copy consecutive pieces of a flat tensor into the given views."""
     for view, piece in zip(entries, flat.split([len(each) for each in entries]), strict=True):
         view.copy_(piece)
 
 
 def _orthonormal(factors: Tensor) -> Tensor:
-    """Return orthonormal rows that span those of (number, rank, n), where they have full rank."""
+    """Orthonormalise the rows of factors (number, rank, n) by QR; the span is kept where they have full rank."""
     precise = factors if factors.dtype == torch.float64 else factors.float()
     columns: Tensor = torch.linalg.qr(precise.mT).Q
     return columns.mT.to(factors.dtype)
 
 
 def _normal(factors: Sequence[Tensor], like: Tensor) -> Tensor:
-    """Return flat factors scaled to norm 1, so that none vanishes with the gradients."""
+    """Scale each factor to norm 1, so that it doesn't vanish with small gradients, and concatenate them."""
     scaled = [
         each / torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True).clamp_min(torch.finfo(each.dtype).tiny)
         for each in factors

@@ -23,11 +23,12 @@ class Qsgd(UniformQuantizer):
     """Send every entry as one of 2 s + 1 levels, and the norm of each bucket.
 
     Args:
-        levels: s, from 1 to 127; 1, 3, 7, 15, 31, 63 and 127 make full use of 2 to 8 bits.
-        block: entries of a bucket; the source uses 512 with 4 bits.
+        levels: s, the number of positive levels, from 1 to 127; 1, 3, 7, 15, 31, 63 and 127 make full use of 2 to 8
+            bits.
+        block: number of entries per bucket; the paper uses 512 with 4 bits.
 
     Raises:
-        RecipeError: if there are fewer or more levels, or the bucket is no multiple of 8.
+        RecipeError: if `levels` is out of range, or `block` is not a multiple of 8.
     """
 
     levels: Annotated[int, Field(ge=1, le=127)] = 7
@@ -42,11 +43,11 @@ class Qsgd(UniformQuantizer):
 
     @property
     def most(self) -> int:
-        """s."""
+        """The largest code, which is the number of levels s."""
         return self.levels
 
     def bound(self, d: int) -> float:
-        """Return min(b / (4 s^2), sqrt(b) / s) for buckets of b.
+        """Return the error bound min(b / (4 s^2), sqrt(b) / s) for buckets of b entries.
 
         The source's lemma 3.1, with the variance of an entry: p (1 - p) / s^2 of the squared norm, at most 1 / (4 s^2).
         """
@@ -54,7 +55,9 @@ class Qsgd(UniformQuantizer):
         return min(length / (4 * self.levels**2), sqrt(length) / self.levels)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
-        """Return the norms; entries are divided by the largest before, so that their squares do not overflow."""
+        """Return each bucket's Euclidean norm; entries are first divided by the largest, so that squares don't
+        overflow.
+        """
         most = largest(rows, spare).clamp_min_(torch.finfo(rows.dtype).tiny)
         torch.mul(rows, most.reciprocal(), out=spare)
         norms: Tensor = torch.linalg.vector_norm(spare, dim=1, keepdim=True)

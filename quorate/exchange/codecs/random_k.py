@@ -28,8 +28,8 @@ class RandomK(Plain):
     """Send k random entries, the same on all workers, new ones in every step.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        scaled: multiply the entries by d / k, so that the expectation is the update.
+        ratio: the fraction of the entries that is sent, k / d.
+        scaled: whether to multiply the entries by d / k, which makes the codec unbiased.
     """
 
     ratio: Ratio = 0.001
@@ -37,11 +37,11 @@ class RandomK(Plain):
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """Whether entries are scaled, or all are sent."""
+        """Whether the codec is unbiased, which it is if entries are scaled or all are sent."""
         return self.scaled or self.ratio == 1
 
     def bound(self, d: int) -> float:
-        """Return 1 - k / d, or d / k - 1 if scaled: for any update, the expectation of its error."""
+        """Return the expected relative error of any update: 1 - k / d, or d / k - 1 if scaled."""
         kept = count(self.ratio, d) / d if d else 1.0
         return 1 / kept - 1 if self.scaled else 1 - kept
 
@@ -71,19 +71,21 @@ class RandomK(Plain):
         return like.new_zeros(len(like)).scatter_(0, self._drawn(like, at), head)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
-        """Add the sent entries; O(k)."""
+        """Add `share` times the message's entries to `total`, in O(k)."""
         total.index_add_(0, self._drawn(total, at), head, alpha=share)
 
     def _scale(self, d: int) -> float:
+        """Return the factor of the sent entries: d / k if scaled, otherwise 1."""
         return d / count(self.ratio, d) if self.scaled and d else 1.0
 
     def _drawn(self, like: Tensor, at: StepContext) -> Tensor:
+        """Draw this step's k random indices, which are the same on all workers."""
         d = len(like)
         return distinct(count(self.ratio, d), d, at.shared.fold("random_k", d)).to(like.device)
 
 
 def distinct(k: int, d: int, rand: Rand) -> Tensor:
-    """Draw k of d numbers, each set of k with equal probability; O(k log k) if k is at most half of d.
+    """Draw k distinct integers below d, uniformly at random; O(k log k) if k is at most half of d.
 
     Returns:
         (k,), int64, ascending, below d, on the CPU.

@@ -20,13 +20,13 @@ from quorate.exchange.encoding import top_k
 
 @dataclass(frozen=True)
 class Redsync(Sparsifier):
-    """Send k to 2 k entries of the largest absolute values, if bisection finds a threshold that so many exceed.
+    """Send the k to 2 k entries with the largest absolute values, using a threshold found by bisection.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        trim: send only the k largest of the entries found.
-        tolerance: the width of the interval, over the distance from mean to maximum, at which bisection ends.
-            The code of Shi et al., 2019, has 0.2, with which it often ends far from k.
+        ratio: the fraction of the entries that is sent, k / d.
+        trim: whether to send only the k largest of the entries found.
+        tolerance: the interval width at which bisection ends, relative to the distance from mean to maximum. The code
+            of Shi et al., 2019, uses 0.2, with which it often ends far from k.
     """
 
     ratio: Ratio = 0.001
@@ -39,13 +39,14 @@ class Redsync(Sparsifier):
         return min(d, (1 if self.trim else 2) * count(self.ratio, d))
 
     def bound(self, d: int) -> float:
-        """Return 1: where bisection ends early, perhaps no entry is chosen."""
+        """Return the error bound 1, since no entry may be selected if bisection ends early."""
         return 1.0 if d else 0.0
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
         """Return the indices of the entries above the threshold, ascending.
 
-        Counts are compared with 2 k at most, so the 2 k largest are found first, and bisection counts among them.
+        Counts are only ever compared with 2 k or less, so the 2 k largest entries are found first, and bisection counts
+        among them.
         """
         d, k = len(x), count(self.ratio, len(x))
         if not d:

@@ -1,8 +1,8 @@
 """Sampled-k sparsification: send the entries above a threshold that is estimated from a sample.
 
-The sample has entries at equal distances, from a random one on; then one pass finds about k entries. Where the sample
-would hold too few large entries, and where its threshold proves too high, as about one in ten does, the k largest are
-found exactly: so a message never has less than 0.97 of the energy (the sum of squares) of the k largest entries.
+The sample takes evenly spaced entries from a random start; then one pass finds about k entries. If the sample would
+hold too few large entries, or its threshold proves too high (about one time in ten), the k largest are found exactly.
+So a message never has less than 0.97 of the energy (the sum of squares) of the k largest entries.
 
 Source: the sampling of Lin et al., "Deep gradient compression", ICLR 2018, section 3, with a strided sample and without
 its second selection. Biased; use it inside `error_feedback`.
@@ -30,11 +30,11 @@ _TELLING = 40  # entries above the threshold that a sample needs: their number e
 
 @dataclass(frozen=True)
 class SampledK(Sparsifier):
-    """Send about k entries of the largest absolute values, from 0.97 k to 4 k / 3, and 1.15 k on average.
+    """Send about k entries with the largest absolute values: from 0.97 k to 4 k / 3, and 1.15 k on average.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
-        sample: the largest size of the sample; of an update with fewer than 16 times as many entries, a sixteenth.
+        ratio: the fraction of the entries that is sent, k / d.
+        sample: the maximum sample size; at most a sixteenth of an update's entries is sampled.
     """
 
     ratio: Ratio = 0.001
@@ -46,7 +46,7 @@ class SampledK(Sparsifier):
         return four_thirds(count(self.ratio, d), d)
 
     def bound(self, d: int) -> float:
-        """Return 1 - 0.97 k / d: never fewer are chosen, and no other entry is larger."""
+        """Return the error bound 1 - 0.97 k / d, since at least the 0.97 k largest entries are always sent."""
         return 1 - math.ceil(_FEWEST * count(self.ratio, d)) / d if d else 0.0
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
@@ -58,7 +58,9 @@ class SampledK(Sparsifier):
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
     ) -> tuple[Tensor, Side, bool] | None:
-        """Add, compare and clear each piece while it is in the cache; see `SumTaker`."""
+        """Add the update to the residual, select entries and clear the update, one cached chunk at a time; see
+        `SumTaker`.
+        """
         sample = self._sample(residual, at)
         rank = self._threshold_rank(len(sample), len(residual))
         if not rank:
@@ -73,10 +75,11 @@ class SampledK(Sparsifier):
         return top_k.take(residual, chosen), (self.encode_indices(chosen, len(residual)),), True
 
     def _sample(self, x: Tensor, at: StepContext) -> Tensor:
+        """Return evenly spaced entries of x, from a random start that depends on step and worker."""
         return top_k.strided(x, self.sample, at.own.fold("sampled_k", len(x)).seed)
 
     def _threshold_rank(self, sampled: int, d: int) -> int:
-        """Return the rank of the threshold in a sample of so many entries; 0 if it would hold too few large ones."""
+        """Return which largest entry of a sample serves as the threshold; 0 if the sample has too few large entries."""
         rank = round(_AIM * count(self.ratio, d) * sampled / d) if d else 0
         return rank if _TELLING <= rank <= sampled else 0
 

@@ -20,17 +20,17 @@ class Sign(SignQuantizer):
     """Send one bit per entry, its sign; biased.
 
     Args:
-        block: entries that share a mean absolute value.
+        block: number of entries that share a mean absolute value.
     """
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Take the sign bits, and the mean; see `Quantizer`."""
+        """Write each entry's sign bit, and each block's mean absolute value; see `Quantizer`."""
         torch.sum(torch.abs(rows, out=spare), dim=1, keepdim=True, out=numbers)
         numbers.clamp_(max=torch.finfo(rows.dtype).max).div_(rows.shape[1])
         sign_bits(rows, codes, spare)
 
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
-        """Give the mean each entry's sign."""
+        """Decode each entry as its block's mean absolute value with the entry's sign."""
         kind = anatomy(out.dtype)
         signs = out.view(kind.integer).copy_(codes).bitwise_left_shift_(kind.width - 1)
         signs.bitwise_or_(numbers.abs().view(kind.integer))

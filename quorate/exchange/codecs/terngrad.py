@@ -22,9 +22,9 @@ class Terngrad(UniformQuantizer):
     """Send two bits per entry, and a scale per block.
 
     Args:
-        block: entries that share a scale.
-        clip: entries are first clipped to so many times their block's root mean square, which narrows the scale but
-            makes the codec biased; 0: no clipping. The source clips at 2.5 standard deviations.
+        block: number of entries that share a scale.
+        clip: the multiple of a block's root mean square to which its entries are first clipped, which narrows the scale
+            but makes the codec biased; 0: no clipping. The paper clips at 2.5 standard deviations.
     """
 
     block: Block = 512
@@ -33,30 +33,31 @@ class Terngrad(UniformQuantizer):
 
     @property
     def most(self) -> int:
-        """1."""
+        """The largest code, 1: the codes are -1, 0 and 1."""
         return 1
 
     @property
     def clipped(self) -> bool:  # type: ignore[override]
-        """Whether there is clipping."""
+        """Whether entries are clipped before they are quantised."""
         return self.clip > 0
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """Whether there is no clipping."""
+        """Whether the codec is unbiased, which it is without clipping."""
         return not self.clip
 
     def bound(self, d: int) -> float:
-        """Return (sqrt(b) - 1) / 2 for blocks of b; with clipping at least 1.
+        """Return the error bound (sqrt(b) - 1) / 2 for blocks of b entries; with clipping, at least 1.
 
-        The expected error is max|x| ||x||_1 - ||x||^2; its part of ||x||^2 is largest for one entry of 1 and b - 1 of
-        1 / (sqrt(b) + 1). The squared norms of the clipped part and of the rest add up to no more than the update's.
+        The expected error is max|x| ||x||_1 - ||x||^2. Relative to ||x||^2, it is largest for one entry of 1 and b - 1
+        entries of 1 / (sqrt(b) + 1). The squared norms of the clipped part and of the rest add up to no more than the
+        update's.
         """
         most = (sqrt(max(1, min(self.block, d))) - 1) / 2
         return max(1.0, most) if self.clip else most
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
-        """Return the largest absolute values after clipping."""
+        """Return each block's largest absolute value after clipping."""
         most = largest(rows, spare)
         if not self.clip:
             return most

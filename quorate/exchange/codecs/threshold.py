@@ -19,11 +19,12 @@ from quorate.exchange.encoding import top_k
 
 @dataclass(frozen=True)
 class Threshold(Sparsifier):
-    """Send every entry above a threshold, up to a largest number.
+    """Send every entry whose absolute value exceeds a threshold, up to a maximum count.
 
     Args:
         value: the threshold, in the update's own unit.
-        most_ratio: the largest part of all entries that is sent; if more exceed the threshold, the largest ones.
+        most_ratio: the largest fraction of all entries that is sent; if more exceed the threshold, the largest ones are
+            sent.
     """
 
     value: Annotated[float, Field(ge=0)]
@@ -35,7 +36,7 @@ class Threshold(Sparsifier):
         return count(self.most_ratio, d)
 
     def bound(self, d: int) -> float:
-        """Return 1: perhaps no entry exceeds the threshold."""
+        """Return the error bound 1, since no entry may exceed the threshold."""
         return 1.0 if d else 0.0
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:

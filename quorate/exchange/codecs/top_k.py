@@ -18,21 +18,21 @@ from quorate.exchange.encoding import top_k
 
 @dataclass(frozen=True)
 class TopK(Sparsifier):
-    """Send the k entries of the largest absolute values, exactly.
+    """Send exactly the k entries with the largest absolute values.
 
     Args:
-        ratio: the share of the entries that is sent, k / d.
+        ratio: the fraction of the entries that is sent, k / d.
     """
 
     ratio: Ratio = 0.001
     exact: ClassVar[bool] = True
 
     def at_most(self, d: int) -> int:
-        """Return k."""
+        """Return k, the number of entries that are sent out of d."""
         return count(self.ratio, d)
 
     def bound(self, d: int) -> float:
-        """Return 1 - k / d, which a constant update reaches."""
+        """Return the error bound 1 - k / d, which a constant update reaches."""
         return 1 - self.at_most(d) / d if d else 0.0
 
     def bell_shaped_bound(self, d: int) -> float:
@@ -45,7 +45,7 @@ class TopK(Sparsifier):
         return self.bound(d) ** 2
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
-        """Return the indices of the k largest, ascending; among equal ones, any."""
+        """Return the indices of the k largest-magnitude entries, ascending; ties are broken arbitrarily."""
         return top_k.largest(x, self.at_most(len(x))).indices
 
 

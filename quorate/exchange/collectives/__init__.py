@@ -1,14 +1,14 @@
 """Collectives: all-reduce algorithms, by which all workers get the sum of their tensors.
 
-A collective is a function in a file of its name, `(node, tensor: (d,), scale) -> the sum`, and beside it stands
-`cost(n, bytes, latency, rate)`: the seconds it takes between n workers whose links are equal and otherwise idle. All
-workers end with the same bits, on the simulator and on real processes.
+A collective is a function in a file of its name, `(node, tensor: (d,), scale) -> the sum`. The same file has `cost(n,
+bytes, latency, rate)`: the seconds that it takes between n workers whose links are equal and otherwise idle. All
+workers get bit-identical results, on the simulator and on real processes.
 
 A collective posts all its receives before it awaits anything. So no message has to wait until its receiver is ready,
 which costs another latency on gloo, and there is no deadlock. Messages of tag 0 have no identifier: between the same
 workers only one collective may run at a time, and no other message of tag 0 may be sent meanwhile; only `backend` may
-overlap. `@exclusive` refuses a second one. On GPUs use `backend`, which is NCCL's: messages of two workers take the way
-through the machines' memory.
+overlap. `@exclusive` refuses a second one. On GPUs use `backend`, which is NCCL's: point-to-point messages go through
+host memory.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ class Collective(Protocol):
     """An all-reduce algorithm."""
 
     def __call__(self, node: Node, tensor: Tensor, scale: float = 1.0, /) -> Awaitable[Tensor]:
-        """Return the sum of `scale * tensor` over all workers, read-only; the tensor is given away."""
+        """Return the sum of `scale * tensor` over all workers, read-only; the input tensor is donated."""
 
 
 class Cost(Protocol):
     """The time of an all-reduce, in closed form."""
 
     def __call__(self, n: int, bytes: float, latency: float, rate: float) -> float:
-        """Return seconds.
+        """Return the predicted seconds of an all-reduce.
 
         Args:
-            n: workers.
-            bytes: of the tensor.
+            n: number of workers.
+            bytes: size of the tensor in bytes.
             latency: seconds one way between two workers.
             rate: bytes per second that each worker can send, and receive at the same time.
         """
@@ -50,13 +50,14 @@ class Cost(Protocol):
 def exclusive(
     collective: Callable[..., Coroutine[Any, Any, Tensor]],
 ) -> Callable[..., Coroutine[Any, Any, Tensor]]:
-    """Declare that a collective's messages could be confused with those of another one.
+    """Decorate a collective that must not overlap with another, because their messages could be confused.
 
-    A call raises RunError if such a collective is already running on the same node.
+    A call raises `RunError` if such a collective is already running on the same node.
     """
 
     @wraps(collective)
     async def guarded(node: Node, tensor: Tensor, scale: float = 1.0, **settings: Any) -> Tensor:
+        """Run the collective, or raise a `RunError` if another exclusive one is running on this node."""
         if node in _RUNNING:
             raise RunError(
                 f"rank {rank_in_run(node)} starts a second collective while one is running, but"
@@ -76,19 +77,19 @@ _RUNNING: WeakSet[Node] = WeakSet()
 
 
 def cost_of(collective: Any) -> Cost | None:
-    """Return the `cost` that stands in the file of a collective; None if there is none."""
+    """Return the `cost` function defined in a collective's module; None if there is none."""
     while isinstance(collective, partial):
         collective = collective.func
     return getattr(sys.modules.get(getattr(collective, "__module__", "")), "cost", None)
 
 
 def between_gpus(node: Node, tensor: Tensor) -> bool:
-    """Return whether the engine carries tensors like this one from GPU to GPU; the same on all workers."""
+    """Return whether the engine sends this tensor directly from GPU to GPU; the same on all workers."""
     return tensor.is_cuda and bool(getattr(node, "between_gpus", False))
 
 
 def flat(tensor: Tensor, scale: float) -> Tensor:
-    """Return `scale * tensor` with shape (d,), in place if possible."""
+    """Scale a tensor in place, and return it flattened to shape (d,)."""
     if scale != 1:
         tensor.mul_(scale)
     return tensor.reshape(-1)

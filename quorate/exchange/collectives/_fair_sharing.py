@@ -1,7 +1,7 @@
-"""The time of many simultaneous transfers that share uplinks and downlinks with max-min fairness.
+"""The duration of many simultaneous transfers that share uplinks and downlinks with max-min fairness.
 
-Workers with equal links are counted, not listed: so only the number of kinds of links matters for how long this takes.
-Python's floats round alike on all machines, so that all workers get the same result.
+Workers with equal links are grouped into kinds, so the computation time depends only on the number of kinds. Python's
+floats round identically on all machines, so all workers get the same result.
 
 Source: Bertsekas and Gallager, "Data Networks", 2nd edition, section 6.5.2 (progressive filling).
 """
@@ -15,12 +15,12 @@ _ROUNDING = 1e-9
 
 
 class Kind(NamedTuple):
-    """Workers with equal links.
+    """A group of workers with equal links.
 
     Args:
-        workers: their number.
-        up: what each can send in a unit of time.
-        down: what each can receive.
+        workers: number of workers in the group.
+        up: each worker's uplink rate.
+        down: each worker's downlink rate.
     """
 
     workers: int
@@ -29,7 +29,7 @@ class Kind(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """A transfer from each worker of a kind to each other worker of a kind, by the numbers of the kinds."""
+    """A transfer from every worker of kind `src` to every other worker of kind `dst`; both are indices of kinds."""
 
     src: int
     dst: int
@@ -38,7 +38,7 @@ class Transfer(NamedTuple):
 
 
 def makespan(kinds: Sequence[Kind], sizes: Mapping[Transfer, float]) -> float:
-    """Return when the last of all transfers ends if they start at once."""
+    """Return the time at which the last transfer ends, if all start at once and share the links fairly."""
     left = {
         each: size for each, size in sizes.items() if size > 0 and (each.src != each.dst or kinds[each.src].workers > 1)
     }
@@ -54,7 +54,7 @@ def makespan(kinds: Sequence[Kind], sizes: Mapping[Transfer, float]) -> float:
 
 
 def _fair_rates(kinds: Sequence[Kind], transfers: Mapping[Transfer, float]) -> dict[Transfer, float]:
-    """Fix the rates of the transfers through the bottleneck, and repeat with the others."""
+    """Compute each transfer's max-min fair rate, by repeatedly fixing the rates through the bottleneck link."""
     through: dict[tuple[int, bool], dict[Transfer, int]] = {}  # by the uplinks and downlinks of a kind
     for each in transfers:
         same = each.src == each.dst

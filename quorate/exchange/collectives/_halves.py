@@ -1,10 +1,10 @@
-"""The two halves of an all-reduce: a sum of which each worker gets its share, and the shares of all workers, gathered.
+"""The two halves of an all-reduce: reduce-scatter and all-gather, with shards of any size.
 
-Both exchange messages in pairs, so that each takes one latency, and sum in the order of ranks: the result has the bits
-of the collectives `naive` and `direct`, and does not depend on how the entries are shared. Of d entries, a worker with
-d / n of them sends (n - 1) / n d in either half.
+Both exchange messages pairwise, so each takes one latency. Sums are taken in rank order, so the result is bit-identical
+to the collectives `naive` and `direct`, and does not depend on how the entries are sharded. Of d entries, a worker that
+holds d / n sends (n - 1) / n d in either half.
 
-All receives are posted at the call. Several calls may be under way at once, if all workers make them in the same order;
+All receives are posted at the call. Several calls may be in flight at once, if all workers make them in the same order;
 no other message of tag 0 may be sent meanwhile.
 
 Source: Thakur, Rabenseifner and Gropp, "Optimization of collective communication operations in MPICH", International
@@ -24,11 +24,11 @@ from quorate.exchange.collectives import between_gpus
 
 
 def reduce_scatter(node: Node, tensor: Tensor, sizes: Sequence[int], scale: float = 1.0) -> Awaitable[Tensor]:
-    """Sum `scale * tensor` over all workers, and return this worker's share of the sum.
+    """Sum `scale * tensor` over all workers, and return this worker's shard of the sum.
 
     Args:
-        tensor: (d,); it is given away.
-        sizes: of each worker's share, in the order of ranks; they sum to d, and may be 0.
+        tensor: this worker's tensor (d,); it is donated.
+        sizes: the length of each worker's shard, in rank order; they sum to d, and may be 0.
     """
     if scale != 1:
         tensor.mul_(scale)
@@ -36,6 +36,7 @@ def reduce_scatter(node: Node, tensor: Tensor, sizes: Sequence[int], scale: floa
 
 
 async def _sum(coming: Awaitable[list[Message]]) -> Tensor:
+    """Await all workers' messages, and sum their tensors in rank order."""
     (total,), *others = await coming
     for number, (each,) in enumerate(others):
         total = total.add_(each) if number else total + each  # the first sum is a new tensor
@@ -43,11 +44,11 @@ async def _sum(coming: Awaitable[list[Message]]) -> Tensor:
 
 
 def all_gather(node: Node, share: Tensor, sizes: Sequence[int]) -> Awaitable[Tensor]:
-    """Return the shares of all workers, joined in the order of ranks, (d,); read-only.
+    """Gather all workers' shards, concatenated in rank order, as a read-only tensor (d,).
 
     Args:
-        share: this worker's, which may be written to after the await.
-        sizes: of each worker's share; they may be 0.
+        share: this worker's shard, which may be modified after the await.
+        sizes: the length of each worker's shard; they may be 0.
     """
     if between_gpus(node, share) and (at_once := _of_gpus(node)):
         return _concatenated(at_once([(share,)] * node.size, [(share.new_empty(size),) for size in sizes]))
@@ -58,7 +59,7 @@ def all_gather(node: Node, share: Tensor, sizes: Sequence[int]) -> Awaitable[Ten
 
 
 def _of_gpus(node: Node) -> Callable[[Sequence[Message], Sequence[Message]], Awaitable[list[Message]]] | None:
-    """Return the engine's own all-to-all if it has one: between GPUs, single messages take the way through memory."""
+    """Return the engine's own all-to-all, if any; between GPUs, point-to-point messages go through host memory."""
     return getattr(node, "all_to_all", None)
 
 
@@ -69,6 +70,7 @@ async def _concatenated(coming: Awaitable[list[Message]]) -> Tensor:
 async def _joined(
     rank: int, share: Tensor, coming: dict[int, Awaitable[tuple[int, Message]]], sending: Sequence[Awaitable[None]]
 ) -> Tensor:
+    """Await the pending receives and sends, and concatenate all workers' shards in rank order."""
     pieces = {rank: share} | {src: (await each)[1][0] for src, each in coming.items()}
     for every in sending:
         await every
@@ -76,10 +78,11 @@ async def _joined(
 
 
 def all_to_all(node: Node, messages: Sequence[Message]) -> Awaitable[list[Message]]:
-    """Send a message to each worker, and return those of all workers to this one, in the order of ranks.
+    """Send one message to each worker, and return the messages that all workers sent to this one, in rank order.
 
     Args:
-        messages: one for each worker; those to one worker have equal shapes, and none are sent that have no entries.
+        messages: one message for each worker; all messages to the same worker have equal shapes, and empty ones are not
+            sent.
     """
     own = messages[node.rank]
     if any(between_gpus(node, each) for message in messages for each in message) and (at_once := _of_gpus(node)):
@@ -93,6 +96,7 @@ def all_to_all(node: Node, messages: Sequence[Message]) -> Awaitable[list[Messag
 async def _received(
     node: Node, own: Message, coming: dict[int, Awaitable[tuple[int, Message]]], sending: Sequence[Awaitable[None]]
 ) -> list[Message]:
+    """Await the pending receives and sends, and return the received messages in rank order."""
     found = {node.rank: own} | {src: (await each)[1] for src, each in coming.items()}
     for every in sending:
         await every
@@ -104,7 +108,7 @@ def _entries(message: Message) -> int:
 
 
 async def gather(node: Node, share: Tensor, sizes: Sequence[int], root: int) -> Tensor | None:
-    """Return the shares of all workers, joined in the order of ranks, to one of them, and None to the others."""
+    """Gather all workers' shards on `root`, concatenated in rank order; return None on the other workers."""
     if node.rank != root:
         if len(share):
             await node.send(root, (share,))

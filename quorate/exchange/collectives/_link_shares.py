@@ -1,9 +1,9 @@
-"""Which share of an all-reduce each worker should sum, by its links, and how long it then takes.
+"""Choose the fraction of an all-reduce that each worker sums, according to its links, and predict the time.
 
-Of tensors of size 1, a worker that sums the share w sends 1 - w of its own and (n - 1) w of the sum, and receives as
-much. So the time is the least t with 1 + (n - 2) w_i <= t r_i for all i, where r_i is the slower of a worker's two
-links, and the shares sum to 1: a linear program, whose solution has a closed form. That is computed in Python's floats,
-because all workers must find the same shares, whatever their machines.
+For tensors of size 1, a worker that sums the fraction w sends 1 - w of its own tensor and (n - 1) w of the sum, and
+receives as much. So the time is the least t with 1 + (n - 2) w_i <= t r_i for all i, where r_i is the slower of a
+worker's two links, and the fractions sum to 1: a linear program whose solution has a closed form. It is computed in
+Python's floats, because all workers must find the same fractions, whatever their machines.
 
 Source: Diskin et al., "Distributed Deep Learning in Open Collaborations", NeurIPS 2021, section 3.2 (the linear
 program, here for workers that all compute gradients).
@@ -29,11 +29,11 @@ _WORTH_IT = 0.9  # of a ring's time; the prediction may be too low by a twentiet
 
 
 class Plan(NamedTuple):
-    """How an all-reduce is formed.
+    """The plan of a load-balanced all-reduce.
 
     Args:
-        shares: of the entries that each worker sums; None for a ring.
-        pieces: of each share, which are sent one after the other.
+        shares: the fraction of the entries that each worker sums; None to use a ring.
+        pieces: the number of chunks per worker's share, which are sent one after the other.
         seconds: the predicted time.
     """
 
@@ -43,11 +43,11 @@ class Plan(NamedTuple):
 
 
 def least_time(up: Sequence[float], down: Sequence[float]) -> tuple[float, tuple[float, ...]]:
-    """Return the least time to sum tensors of size 1, and each worker's share of the entries.
+    """Return the minimum time of an all-reduce of size 1, and the fraction of the entries that each worker sums.
 
     Args:
-        up: what each worker can send in a unit of time.
-        down: what each can receive.
+        up: each worker's uplink rate.
+        down: each worker's downlink rate.
     """
     n, rates = len(up), [min(pair) for pair in zip(up, down, strict=True)]
     if n < 3:  # each sends and receives 1, whatever the shares
@@ -58,10 +58,10 @@ def least_time(up: Sequence[float], down: Sequence[float]) -> tuple[float, tuple
 
 
 def plan(cluster: Cluster, ranks: Sequence[int], size: float) -> Plan:
-    """Return the faster of unequal shares and a ring.
+    """Plan an all-reduce on a cluster: with shares that match the workers' links, or as a ring unless that is slower.
 
     Args:
-        ranks: the workers, by their numbers in the cluster.
+        ranks: the workers' ranks in the cluster.
         size: bytes of the tensor.
     """
     n = len(ranks)
@@ -83,7 +83,7 @@ def plan(cluster: Cluster, ranks: Sequence[int], size: float) -> Plan:
 
 
 def _links(cluster: Cluster, ranks: Sequence[int]) -> tuple[tuple[float, ...], tuple[float, ...], tuple[float, ...]]:
-    """Return what each worker can send and receive, in bytes per second, and its latency."""
+    """Return each worker's uplink and downlink rates in bytes per second, and its latency."""
     up, down, latency = (by_machine(cluster, max(ranks) + 1, key) for key in ("uplink", "downlink", "latency"))
     return (
         tuple(min(up[rank], _FASTEST) for rank in ranks),
@@ -94,9 +94,9 @@ def _links(cluster: Cluster, ranks: Sequence[int]) -> tuple[tuple[float, ...], t
 
 @lru_cache(maxsize=64)
 def _shares(up: tuple[float, ...], down: tuple[float, ...]) -> tuple[tuple[float, ...], float]:
-    """Return the shares, and the seconds per byte on links that transfers share fairly, which may take longer.
+    """Return the fraction that each worker sums, and the seconds per byte if transfers share the links fairly.
 
-    A transfer is always limited by one of its two links, which is fully used meanwhile: it takes at most the time of
+    A transfer is always limited by one of its two links, which is saturated meanwhile. So it takes at most the time of
     both, which is the prediction if there are many kinds of links.
     """
     bound, shares = least_time(up, down)

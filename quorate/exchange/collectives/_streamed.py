@@ -1,6 +1,6 @@
-"""An all-reduce in which each worker sums a share of any size, in pieces: one is sent while the one before is summed.
+"""A pipelined all-reduce in which each worker sums a share of any size: one chunk is sent while the last is summed.
 
-It sums in the order of ranks, as `naive` does, so that the bits don't depend on the shares.
+It sums in rank order, as `naive` does, so the result does not depend on the shares, bit for bit.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from quorate.exchange.collectives import exclusive, flat
 async def load_balanced(
     node: Node, tensor: Tensor, scale: float = 1.0, *, shares: Sequence[float], pieces: int
 ) -> Tensor:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,), with each worker summing its own share in chunks; see `Collective`.
 
     In round k, a worker sends piece k of each share to the worker that sums it, and the sum of its own piece k - 1 to
     all. It starts a round when the messages of the one before the last have left: so the transfers to all workers
     progress in the proportion of their sizes.
 
     Args:
-        shares: of the entries that each worker sums; they sum to 1.
-        pieces: of each share.
+        shares: the fraction of the entries that each worker sums; they sum to 1.
+        pieces: the number of chunks per share.
     """
     own = flat(tensor, scale)
     cut = [piece.tensor_split(pieces) for piece in own.split(sizes(shares, len(own)))]
@@ -58,7 +58,7 @@ async def load_balanced(
 
 
 def sizes(shares: Sequence[float], d: int) -> list[int]:
-    """Return the number of entries of each worker's share; they sum to d."""
+    """Convert fractions to the number of entries of each worker's share, summing to d."""
     ends = [min(d, round(end * d)) for end in accumulate(shares)]
     return [end - start for start, end in pairwise([0, *ends[:-1], d])]
 
@@ -69,7 +69,7 @@ _Received = Awaitable[tuple[int, Message]]
 def _receives(
     node: Node, cut: Sequence[Sequence[Tensor]], others: Sequence[int], pieces: int
 ) -> tuple[dict[tuple[int, int], _Received], dict[int, list[_Received]]]:
-    """Post all receives in the order of sending: of pieces to sum, by (rank, number), and of the others' sums."""
+    """Post all receives in sending order: for the chunks to sum, by (rank, chunk), and for the other workers' sums."""
     parts, sums = {}, dict[int, list[_Received]]((rank, []) for rank in others)
     for rank in others:
         for number in range(pieces + 1):
@@ -81,6 +81,7 @@ def _receives(
 
 
 async def _sum(node: Node, own: Tensor, coming: dict[int, _Received]) -> Tensor:
+    """Await the other workers' chunks, and sum them with this worker's own in rank order."""
     tensors = {node.rank: own} | {rank: (await each)[1][0] for rank, each in coming.items()}
     total = tensors[0]
     for rank in range(1, node.size):

@@ -54,7 +54,7 @@ def auto(
     rate: Rate = 125e6,
     overlapping: bool = False,
 ) -> Awaitable[Tensor]:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) by the algorithm predicted to be fastest; see `Collective`.
 
     The choice depends on nothing but the arguments, so that it is the same on all workers and engines. Where there are
     no point-to-point connections, `naive` replaces `direct`: it adds in the same order. On GPUs, it is `backend`: only
@@ -63,7 +63,7 @@ def auto(
     Args:
         latency: seconds one way between two workers.
         rate: bytes per second that a worker can send, and receive at the same time.
-        overlapping: choose among the algorithms of which several may run at once.
+        overlapping: whether to choose only among algorithms that can run concurrently.
     """
     if between_gpus(node, tensor):
         return backend.backend(node, tensor, scale)
@@ -87,7 +87,7 @@ def chosen(n: int, bytes: float, latency: float = 100e-6, rate: float = 125e6, o
 
 
 def on_gloo(name: str, n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return the seconds of an algorithm on real processes over gloo.
+    """Predict the seconds of the named all-reduce algorithm on real processes over gloo.
 
     gloo sends a message when the receiver has posted a buffer for it. Our algorithms post all buffers when they start,
     so that only the first message waits another latency; gloo's own algorithm waits for every message. `direct` uses
@@ -102,9 +102,9 @@ def on_gloo(name: str, n: int, bytes: float, latency: float, rate: float) -> flo
 
 
 def overlapping(collective: Any) -> Collective | None:
-    """Return a collective of which several may run at once; None if the given one can't overlap.
+    """Return a variant of a collective that can run several times concurrently; None if it can't overlap.
 
-    `auto` is restricted to algorithms that can; collectives of users can't.
+    `auto` is restricted to the algorithms that can overlap; users' collectives are assumed not to.
     """
     if getattr(collective, "func", collective) is auto:
         return partial(auto, **{**getattr(collective, "keywords", {}), "overlapping": True})
@@ -112,5 +112,5 @@ def overlapping(collective: Any) -> Collective | None:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return the seconds of the chosen algorithm; as exact as its own `cost`."""
+    """Return the predicted seconds of the algorithm that `auto` would choose."""
     return _ALGORITHMS[chosen(n, bytes, latency, rate)][1](n, bytes, latency, rate)

@@ -20,7 +20,7 @@ def backend(node: Node, tensor: Tensor, scale: float = 1.0) -> Awaitable[Tensor]
 
 
 def on_gloo(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return the seconds of gloo's ring: each receiver first requests its message, which makes two latencies per hop.
+    """Predict the seconds of gloo's ring all-reduce, where each hop takes two latencies as the receiver asks first.
 
     Up to 8 bytes are one chunk, which all request at the start. Measured: `benchmarks/slow_links/collectives.py`.
     """

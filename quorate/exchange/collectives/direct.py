@@ -16,20 +16,20 @@ from quorate.exchange.collectives import between_gpus, flat
 
 
 def direct(node: Node, tensor: Tensor, scale: float = 1.0) -> Awaitable[Tensor]:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) by sending them to all workers directly; see `Collective`.
 
     Takes O(n d) memory; it starts at once.
     """
     own = flat(tensor, scale)
     if between_gpus(
         node, own
-    ):  # NCCL gathers them without a way through the machine's memory, and distinguishes them as well
+    ):  # NCCL gathers them without going through host memory, and keeps concurrent calls apart as well
         return _sum(node.all_gather((own,)), tensor)
     return _sum(node.all_gather(Ragged((own,)), Ragged((own.to("meta"),))), tensor)
 
 
 async def _sum(coming: Awaitable[list[Message]], like: Tensor) -> Tensor:
-    """Sum in the order of ranks."""
+    """Await the gathered tensors, sum them in rank order, and return the sum in the shape of `like`."""
     messages = await coming
     total = messages[0][0]
     for (each,) in messages[1:]:
@@ -38,5 +38,5 @@ async def _sum(coming: Awaitable[list[Message]], like: Tensor) -> Tensor:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return seconds; exact."""
+    """Return the exact seconds of this all-reduce on equal links."""
     return latency + (n - 1) * bytes / rate if n > 1 else 0.0

@@ -16,7 +16,7 @@ from quorate.exchange.collectives import exclusive, flat
 
 @exclusive
 async def halving_doubling(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) by recursive halving and doubling; see `Collective`.
 
     If n is no power of two but p + m, rank p + i sends its tensor to rank i, and receives the total at the end.
     """
@@ -59,7 +59,7 @@ def _halves(part: Tensor, first: bool) -> tuple[Tensor, Tensor]:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return seconds; exact if n is a power of two that divides d.
+    """Return the seconds of this all-reduce on equal links; exact if n is a power of two that divides d.
 
     For n = p + m it may take up to (1 - 1 / p) bytes / rate more: ranks m .. p - 1 send at once, to workers that are
     still receiving a whole tensor.

@@ -26,10 +26,10 @@ from quorate.exchange.collectives.ring import ring
 def load_balanced(
     node: Node, tensor: Tensor, scale: float = 1.0, *, cluster: Cluster | None = None
 ) -> Awaitable[Tensor]:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) with each worker's share matched to its links, or by a ring; see `Collective`.
 
     Args:
-        cluster: describes the links of all workers, by their ranks in the run; None for equal ones.
+        cluster: the description of all workers' links, by their ranks in the run; None for equal links.
     """
     if cluster is None:
         return ring(node, tensor, scale)
@@ -44,7 +44,7 @@ load_balanced.given = frozenset({"cluster"})  # type: ignore[attr-defined]  # no
 
 
 def seconds(cluster: Cluster, n: int, size: float) -> float:
-    """Return the predicted time for the first n workers of a cluster.
+    """Return the predicted seconds of this all-reduce among the first n workers of a cluster.
 
     Args:
         size: bytes of the tensor.

@@ -15,7 +15,7 @@ from quorate.exchange.collectives import exclusive, flat
 
 @exclusive
 async def naive(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`. Takes O(n d) memory."""
+    """All-reduce tensors (d,) by sending them to all workers, with O(n d) memory; see `Collective`."""
     own = flat(tensor, scale)
     others = [rank for rank in range(node.size) if rank != node.rank]
     coming = [node.recv(rank, (own,)) for rank in others]
@@ -31,5 +31,5 @@ async def naive(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return seconds; exact."""
+    """Return the exact seconds of this all-reduce on equal links."""
     return latency + (n - 1) * bytes / rate if n > 1 else 0.0

@@ -17,7 +17,7 @@ from quorate.exchange.collectives import exclusive, flat
 
 @exclusive
 async def ring(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) around a ring; see `quorate.exchange.collectives.Collective`.
 
     Chunk c is summed from rank c upwards, round to c - 1. Chunks differ by at most one entry, and may be empty.
     """
@@ -36,5 +36,5 @@ async def ring(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return seconds; exact if n divides d, otherwise too low by at most one entry per hop."""
+    """Return the seconds of a ring all-reduce; exact if n divides d, otherwise too low by at most one entry per hop."""
     return 2 * (n - 1) * (latency + bytes / n / rate)

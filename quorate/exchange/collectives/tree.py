@@ -14,7 +14,7 @@ from quorate.exchange.collectives import exclusive, flat
 
 @exclusive
 async def tree(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
-    """Sum tensors of shape (d,); see `quorate.exchange.collectives.Collective`.
+    """All-reduce tensors (d,) along a binomial tree; see `quorate.exchange.collectives.Collective`.
 
     A rank adds its children's sums in the order of ranks. In the broadcast, it sends to the largest subtree first, and
     to the next one when that message has left.
@@ -38,7 +38,7 @@ async def tree(node: Node, tensor: Tensor, scale: float = 1.0) -> Tensor:
 
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
-    """Return seconds; exact if n is a power of two.
+    """Return the seconds of a tree all-reduce on equal links; exact if n is a power of two.
 
     For other n it takes less, by one level up and one down at most: smaller subtrees send earlier.
     """

@@ -1,4 +1,4 @@
-"""Packing of whole numbers of a few bits each into bytes.
+"""Packing of small integers, of a few bits each, into bytes.
 
 Eight codes of b bits fill b bytes: code i has bits i b to (i + 1) b - 1 of them, lowest first. They are moved
 within 64-bit words, by a few passes over as many bytes as there are codes, on any device; machines are little-endian.
@@ -30,7 +30,7 @@ def size(count: int, bits: int) -> int:
 
 
 def pack(codes: Tensor, bits: int) -> Tensor:
-    """Pack codes.
+    """Pack codes of `bits` bits each into bytes.
 
     Args:
         codes: (n,), uint8, each below 2**bits.
@@ -55,13 +55,13 @@ def pack(codes: Tensor, bits: int) -> Tensor:
 
 
 def unpack(packed: Tensor, count: int, bits: int) -> Tensor:
-    """Invert `pack`; memory is bounded by `count`, and the number of bytes is checked first.
+    """Unpack `count` codes of `bits` bits; the byte count is checked first, so memory is bounded by `count`.
 
     Returns:
         (count,), uint8, each below 2**bits whatever the bytes are; for 8 bits the bytes themselves.
 
     Raises:
-        QuorateError: if the number of bytes is not that of so many codes.
+        QuorateError: if the number of bytes does not match `count` codes.
     """
     if count < 0 or packed.dtype != DTYPE or packed.shape != (size(count, bits),):
         raise QuorateError(
@@ -82,7 +82,7 @@ def unpack(packed: Tensor, count: int, bits: int) -> Tensor:
 
 
 def _lanes(packed: Tensor, bits: int) -> tuple[Tensor, int, int]:
-    """Return 64-bit words of lanes, the bits used in a lane, which are whole bytes, and the bits of a lane."""
+    """Spread packed bytes into the lanes of 64-bit words; return the words, and the used and total bits per lane."""
     width, lane = bits, 8
     while width % 8:
         width, lane = 2 * width, 2 * lane
@@ -108,7 +108,7 @@ def _words(codes: Tensor) -> Tensor:
 
 
 def _mask(width: int, lane: int, shift: int) -> int:
-    """Return a signed 64-bit word with `width` ones, shifted, in each lane."""
+    """Return a signed 64-bit mask with `width` one-bits, shifted left by `shift`, in each lane of `lane` bits."""
     return _signed(sum((((1 << width) - 1) << shift) << place for place in range(0, 64, lane)))
 
 

@@ -27,11 +27,11 @@ def size(count: int, d: int) -> int:
 
 
 def encode(indices: Tensor, d: int) -> Tensor:
-    """Encode indices.
+    """Encode sorted indices as bytes: as int32, or by Elias-Fano coding if that is shorter.
 
     Args:
-        indices: (k,), int64, ascending, each below d and there once.
-        d: at most `LARGEST`.
+        indices: the indices (k,), int64: ascending, distinct, and below d.
+        d: the length of the vector, at most `LARGEST`.
 
     Returns:
         (size(k, d),), uint8, on the CPU.
@@ -49,13 +49,13 @@ def encode(indices: Tensor, d: int) -> Tensor:
 
 
 def decode(coded: Tensor, count: int, d: int) -> Tensor:
-    """Invert `encode`; memory is bounded by `count` and d, whatever the bytes are.
+    """Decode and validate `count` indices below d; memory is bounded by `count` and d, whatever the bytes are.
 
     Returns:
-        (count,), int64, ascending, each below d and there once.
+        The indices (count,), int64: ascending, distinct, and below d.
 
     Raises:
-        QuorateError: if the bytes are no such indices.
+        QuorateError: if the bytes don't encode such indices.
     """
     if not 0 <= count <= d <= LARGEST or coded.dtype != DTYPE or coded.shape != (size(count, d),):
         raise QuorateError(
@@ -68,6 +68,7 @@ def decode(coded: Tensor, count: int, d: int) -> Tensor:
 
 
 def _decoded(coded: npt.NDArray[np.uint8], count: int, d: int) -> npt.NDArray[np.int64]:
+    """Decode int32 or Elias-Fano indices without validating them; empty if the count of high bits is wrong."""
     if 4 * count <= _low_bytes(count, d) + _high_bytes(count, d):
         return np.frombuffer(coded.tobytes(), "<i4").astype(np.int64)
     low, split = _low_bits(count, d), _high_bytes(count, d)
@@ -81,11 +82,11 @@ def _decoded(coded: npt.NDArray[np.uint8], count: int, d: int) -> npt.NDArray[np
 
 
 def packed(numbers: Tensor, bits: int) -> Tensor:
-    """Return the lowest bits of each number, packed.
+    """Pack the lowest `bits` bits of each integer into bytes.
 
     Args:
-        numbers: (k,), int64, from 0.
-        bits: of each, from 1 to 32.
+        numbers: non-negative integers (k,), int64.
+        bits: bits per integer, from 1 to 32.
 
     Returns:
         (ceil(k * bits / 8),), uint8, on the CPU.
@@ -94,7 +95,7 @@ def packed(numbers: Tensor, bits: int) -> Tensor:
 
 
 def unpacked(coded: Tensor, count: int, bits: int) -> Tensor:
-    """Invert `packed`: return (count,), int64, on the CPU, each below 2 to the power of `bits`."""
+    """Unpack `count` integers of `bits` bits each from bytes, as an int64 tensor on the CPU."""
     return torch.from_numpy(_unpacked(coded.cpu().numpy(), count, bits))
 
 
@@ -109,16 +110,20 @@ def _unpacked(coded: npt.NDArray[np.uint8], count: int, bits: int) -> npt.NDArra
 
 
 def _low_bits(count: int, d: int) -> int:
+    """Return how many low bits of each index Elias-Fano coding stores verbatim."""
     return max(0, (d // count).bit_length() - 1) if count else 0
 
 
 def _high_bits(count: int, d: int) -> int:
+    """Return the length in bits of the unary-coded high parts of all indices in Elias-Fano coding."""
     return count + (d >> _low_bits(count, d)) + 1
 
 
 def _low_bytes(count: int, d: int) -> int:
+    """Return the bytes of the low parts of all indices in Elias-Fano coding."""
     return (count * _low_bits(count, d) + 7) // 8
 
 
 def _high_bytes(count: int, d: int) -> int:
+    """Return the bytes of the unary-coded high parts of all indices in Elias-Fano coding."""
     return (_high_bits(count, d) + 7) // 8

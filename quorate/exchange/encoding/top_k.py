@@ -1,9 +1,9 @@
-"""Selection of the largest entries of a long vector in a few passes that only read it, without memory of its length.
+"""Select the largest entries of a long vector in a few read-only passes, without temporaries of its length.
 
-On the CPU, a pass reads pieces that fit the cache, on one core. The arithmetic is numpy's, whose loops start no
-threads: waiting for a busy core takes longer than a piece. On a GPU, `quorate.exchange.encoding.kernels` are used
-where possible; elsewhere the plain functions, which are the definitions that tests compare with. Entries should be
-finite: NaN exceeds no threshold, and counts as infinite where a fixed number of entries must be chosen.
+On the CPU, a pass reads cache-sized chunks on one core. It uses numpy, whose loops start no threads: waiting for a busy
+core takes longer than a chunk. On a GPU, `quorate.exchange.encoding.kernels` are used where possible; elsewhere the
+plain functions, which are the reference that tests compare with. Entries should be finite: NaN exceeds no threshold,
+and counts as infinite where a fixed number of entries must be chosen.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _DENSE = 0.4  # of the entries: if more are chosen, a threshold saves no time
 
 
 class Chosen(NamedTuple):
-    """Entries of a vector.
+    """Selected entries of a vector: their indices and absolute values.
 
     Args:
-        indices: (m,), int64, ascending.
-        magnitudes: (m,), their absolute values; of half precision, as float32.
+        indices: the entries' indices (m,), int64, ascending.
+        magnitudes: their absolute values (m,); float32 if the vector has half precision.
     """
 
     indices: Tensor
@@ -44,6 +44,7 @@ class Chosen(NamedTuple):
         return self._at(_true(self.magnitudes > threshold))
 
     def _at(self, places: Tensor) -> Chosen:
+        """Return the selected entries at the given positions within this selection."""
         return Chosen(entries(self.indices, places), entries(self.magnitudes, places))
 
 
@@ -71,8 +72,8 @@ def move_and_find_above(x: Tensor, update: Tensor, threshold: float) -> Chosen:
     """Add an update to x, set the update to zero, and return `above(x, threshold)`; one pass over both.
 
     Args:
-        x: (d,), float32, contiguous, on the CPU.
-        update: like x.
+        x: the vector (d,): float32, contiguous, on the CPU.
+        update: the vector to add, of the same form as x.
         threshold: a finite float32, at least 0. Unlike in `above`, NaN exceeds it.
     """
     sums, added = _array(x), _array(update)
@@ -95,27 +96,26 @@ def move_and_find_above(x: Tensor, update: Tensor, threshold: float) -> Chosen:
 
 
 def plain_above(x: Tensor, threshold: float) -> Chosen:
-    """Do the same as `above`, by its definition."""
+    """Return the entries of x whose absolute values exceed a threshold; the plain torch reference for `above`."""
     index = (x.abs() > threshold).nonzero()[:, 0]
     return Chosen(index, x[index].abs().to(_computed(x)))
 
 
 def largest(x: Tensor, k: int) -> Chosen:
-    """Return exactly the k entries of the largest absolute values; among equal ones, any; see `at_least`."""
+    """Return exactly the k entries with the largest absolute values; ties are broken arbitrarily. See `at_least`."""
     return most(at_least(x, k), k)
 
 
 def at_least(x: Tensor, k: int) -> Chosen:
-    """Return the k largest entries or a few more: no other entry is larger than one of them.
+    """Return the k largest-magnitude entries of x, or a few more; no other entry is larger than any of them.
 
-    A threshold that a few more than k entries should exceed is estimated from a sample. If fewer exceed it, the k
-    largest are found without a threshold.
+    A threshold that slightly more than k entries should exceed is estimated from a sample. If fewer exceed it, the k
+    largest are found without a threshold. This takes one pass and O(k) memory, unless the estimate is too high: then
+    two or three passes, and memory of the size of x.
 
     Args:
-        x: (d,).
-        k: from 0 to d.
-
-    Takes one pass and O(k), unless the estimate is too high: then two or three passes, and memory of the size of x.
+        x: the vector, of shape (d,).
+        k: the minimum number of entries, from 0 to d.
     """
     d, sample = len(x), strided(x, _SAMPLE)
     expected = k * len(sample) / d if d else 0.0
@@ -136,13 +136,13 @@ def at_least(x: Tensor, k: int) -> Chosen:
 
 
 def plain_largest(x: Tensor, k: int) -> Chosen:
-    """Do the same as `largest`, by its definition."""
+    """Return the k largest-magnitude entries of x by `torch.topk`; the plain reference for `largest`."""
     index = x.abs().topk(k).indices.sort().values
     return Chosen(index, x[index].abs().to(_computed(x)))
 
 
 def most(chosen: Chosen, k: int) -> Chosen:
-    """Return the k largest of chosen entries, among equal ones any; all, if they are no more than k."""
+    """Keep the k largest of the selected entries, or all if there are at most k; ties are broken arbitrarily."""
     if len(chosen.indices) <= k:
         return chosen
     if chosen.magnitudes.device.type != "cpu":
@@ -151,12 +151,12 @@ def most(chosen: Chosen, k: int) -> Chosen:
 
 
 def strided(x: Tensor, size: int, offset: int = 0, part: int = _THINNED) -> Tensor:
-    """Return a sample of x, of shape (d,): a view of entries at equal distances.
+    """Return a view of evenly spaced entries of x (d,), as a sample.
 
     Args:
         size: approximate size of the sample, at most d / part; the stride is a prime, so that it is no multiple of the
             length of a layer's rows.
-        offset: the first entry, modulo the stride.
+        offset: the index of the first entry, modulo the stride.
     """
     size = min(size, len(x) // part)
     stride = _prime_up_to(len(x) // size) if size else 1
@@ -252,7 +252,7 @@ def largest_of_blocks(x: Tensor, block: int) -> Tensor:
 
 
 def _filled(chosen: Chosen, k: int) -> Chosen:
-    """Add entries that are zero, the first ones, to all that are not zero, so that there are k."""
+    """Extend a selection of all non-zero entries to k entries, by adding the first entries that are zero."""
     index, magnitude = chosen
     free = torch.ones(k, dtype=torch.bool, device=index.device)
     free[index[index < k]] = False
@@ -266,7 +266,7 @@ def _true(mask: Tensor) -> Tensor:
 
 
 def _largest_places(magnitudes: Array, k: int) -> npt.NDArray[np.int64]:
-    """Return the indices of the k largest, ascending; there is no NaN."""
+    """Return the indices of the k largest values, ascending; the array must not contain NaN."""
     if not k:
         return np.empty(0, np.int64)
     least = _kth_largest(magnitudes, k)
@@ -288,6 +288,7 @@ def _prime_up_to(number: int) -> int:
 
 
 def _computed(x: Tensor) -> torch.dtype:
+    """Return the dtype to compute in: x's own if it is float32 or float64, otherwise float32."""
     return x.dtype if x.dtype in (torch.float32, torch.float64) else torch.float32
 
 
@@ -297,6 +298,7 @@ def _array(x: Tensor) -> Array:
 
 
 def _pieces(x: Tensor) -> Iterator[tuple[int, Array]]:
+    """Yield (start offset, numpy chunk) for cache-sized chunks of x, in at least float32."""
     if x.dtype == _computed(x):
         array = _array(x)
         yield from ((start, array[start : start + _PIECE]) for start in range(0, len(x), _PIECE))
@@ -305,7 +307,7 @@ def _pieces(x: Tensor) -> Iterator[tuple[int, Array]]:
 
 
 def _magnitudes(x: Tensor) -> Iterator[tuple[int, Array]]:
-    """Yield (start, absolute values) of pieces, all in the same memory."""
+    """Yield (start offset, absolute values) for each chunk of x, reusing one buffer."""
     memory: Array | None = None
     for start, piece in _pieces(x):
         if memory is None:

@@ -17,14 +17,14 @@ F = TypeVar("F", bound=Callable[..., Tensor])
 
 
 class PreAggregator(Protocol):
-    """A function of the workers' updates."""
+    """A function that transforms the workers' updates before they are aggregated."""
 
     def __call__(self, updates: Tensor) -> Tensor:
         """Return the updates (m, d) to aggregate, from the updates (n, d) of the workers."""
 
 
 def changes_rows(rows: Callable[..., int]) -> Callable[[F], F]:
-    """Declare that the rows returned are not those of single workers, and their number: `rows(n, **settings)`."""
+    """Declare that a pre-aggregator's output rows are not individual workers'; `rows(n, **settings)` is their count."""
 
     def declare(pre_aggregator: F) -> F:
         pre_aggregator.rows = rows  # type: ignore[attr-defined]
@@ -34,7 +34,7 @@ def changes_rows(rows: Callable[..., int]) -> Callable[[F], F]:
 
 
 def rows_after(pre_aggregator: Any, n: int) -> int | None:
-    """Return the number of rows that n updates become; None if there is still one per worker, in the same order."""
+    """Return how many rows a pre-aggregator makes of n updates; None if it keeps one per worker, in order."""
     settings: dict[str, Any] = {}
     while isinstance(pre_aggregator, partial):
         settings = {**pre_aggregator.keywords, **settings}

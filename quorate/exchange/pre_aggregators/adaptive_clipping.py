@@ -1,4 +1,4 @@
-"""Adaptive robust clipping, ARC: the longest updates are clipped to the norm of the longest of the others.
+"""Adaptive robust clipping, ARC: the updates with the largest norms are clipped to the largest remaining norm.
 
 Source: Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive gradient clipping for robust federated
 learning", ICLR 2025, section 3: an (f, kappa)-robust rule is (f, kappa + 2f / (n - 2f))-robust after it (quoted from
@@ -19,7 +19,7 @@ from quorate.exchange.pre_aggregators.norm_clipping import clipped
 
 @withstands(lambda n: (n - 1) // 2)
 def adaptive_clipping(updates: Tensor, *, f: int) -> Tensor:
-    """Return the updates, the floor(2 f (n - f) / n) longest of them scaled down to the norm of the next longest.
+    """Clip the floor(2 f (n - f) / n) updates with the largest norms to the next largest norm.
 
     Args:
         updates: (n, d), of any float dtype. Rows that are not finite stay as they are, for the aggregator to leave out,

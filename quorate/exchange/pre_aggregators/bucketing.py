@@ -47,6 +47,7 @@ def bucketing(updates: Tensor, *, size: int, rand: Rand) -> Tensor:
     means = updates.new_empty(len(buckets), updates.shape[1])
 
     def work(blocks: Sequence[slice]) -> None:
+        """Compute each bucket's mean for the given blocks of coordinates."""
         for block in blocks:
             columns = updates.detach()[:, block].unbind(0)
             out = torch.empty_like(columns[0], dtype=wide)

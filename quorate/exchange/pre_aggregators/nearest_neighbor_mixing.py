@@ -20,7 +20,7 @@ from quorate.exchange.aggregators._distances import LENGTH, geometry
 
 @withstands(lambda n: (n - 1) // 2)
 def nearest_neighbor_mixing(updates: Tensor, *, f: int) -> Tensor:
-    """Return the mean of every update and its nearest neighbours, n - f updates in total.
+    """Replace every update by the mean of its n - f nearest updates, itself included.
 
     Args:
         updates: (n, d), one row per worker, of any float dtype; half precision is computed in float32.
@@ -44,6 +44,7 @@ def nearest_neighbor_mixing(updates: Tensor, *, f: int) -> Tensor:
     whole = len(found.rows) == n
 
     def work(blocks: Sequence[slice]) -> None:
+        """Multiply the given blocks of coordinates by the mixing matrix, leaving non-finite rows unchanged."""
         for block in blocks:
             columns = updates[:, block]
             if whole and updates.dtype == mixing.dtype:

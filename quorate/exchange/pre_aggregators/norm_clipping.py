@@ -20,7 +20,7 @@ from quorate.exchange.aggregators._finite_rows import check_updates
 
 
 def norm_clipping(updates: Tensor, *, radius: float) -> Tensor:
-    """Return the updates, those with a norm above the radius scaled down to it.
+    """Scale down each update whose norm exceeds the radius to that norm.
 
     Args:
         updates: (n, d), of any float dtype. Rows that are not finite stay as they are, for the aggregator to leave out.
@@ -39,7 +39,7 @@ def norm_clipping(updates: Tensor, *, radius: float) -> Tensor:
 
 
 def clipped(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> Tensor:
-    """Return updates (n, d), those with a norm above the radius scaled down to it.
+    """Scale down each row of updates (n, d) whose given norm exceeds the radius to that norm.
 
     Args:
         norm_of: the norms of rows, by index; a row without one is not clipped.
@@ -57,6 +57,7 @@ def clipped(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> Ten
     column, result = column.to(updates.device), torch.empty_like(updates)
 
     def work(blocks: Sequence[slice]) -> None:
+        """Multiply each row by its clipping factor, for the given blocks of coordinates."""
         for block in blocks:
             torch.mul(updates[:, block], column, out=result[:, block])
             for row, factor in tiny.items():

@@ -32,24 +32,24 @@ class Code(Protocol):
 
     @property
     def s(self) -> int:
-        """The number of Byzantine workers, whose results may be arbitrary."""
+        """The number of Byzantine workers that the code tolerates; their results may be arbitrary."""
 
     def batches(self, n: int, rank: int) -> tuple[int, ...]:
-        """Return the batches, of 0 .. n - 1, whose gradients a worker of n computes.
+        """Return the indices of the batches, out of 0 .. n - 1, whose gradients worker `rank` of n computes.
 
         Raises:
             Incompatible: if the code does not exist for n workers.
         """
 
     def encode(self, gradients: Sequence[Tensor], n: int, rank: int) -> Tensor:
-        """Return a worker's result, one tensor, from the gradients (d,) of its batches, in their order."""
+        """Combine the gradients (d,) of a worker's batches, in their order, into the one tensor that it sends."""
 
     def decode(self, results: Sequence[Tensor | None], like: Tensor, /) -> Decoded:
         """Return the mean of all batches' gradients, and the faulty workers.
 
         Args:
-            results: of all workers, in the order of ranks; None if a worker sent none, which counts among the s.
-            like: (d,), of the gradients' dtype.
+            results: all workers' results, in rank order; None if a worker sent none, which counts among the s.
+            like: a tensor (d,) with the gradients' dtype.
 
         Raises:
             RunError: if more than s results are wrong, and this is detected.

@@ -24,7 +24,7 @@ from torch import Tensor
 from quorate.exchange.redundancy_codes import _roots_of_unity, _row_sums
 
 _SUBNORMAL = 2.0**-250
-"""The squared rounding error of numbers so small that it is not relative to them, for any number of coordinates."""
+"""The absolute floor of the squared rounding error, for subnormal values and any number of coordinates."""
 _UNEXPLAINED = (1e-13, 1e-6, 1e-3, 1e-9)
 """Fractions of the power that may remain unexplained, in the order tried; double precision leaves 1e-13."""
 _USUAL = 0.1  # of the floor, the upper limit of all rounding errors together: what most of them stay below
@@ -41,9 +41,9 @@ class Syndromes:
     Args:
         power: (q, q), the sum over coordinates of the syndromes' outer products.
         floor: the upper limit of its trace if there are only rounding errors.
-        columns: (q, m), the syndrome of an error of 1 of each worker.
+        columns: (q, m), the syndrome of a unit error by each worker.
         powers: (q, q), the change of basis to checks of which row k is c_i z_i^-k.
-        node: (m,), the z_i.
+        node: (m,), the workers' nodes z_i on the unit circle.
     """
 
     power: Tensor
@@ -56,11 +56,11 @@ class Syndromes:
 def locate_errors(
     rows: Mapping[int, Tensor], n: int, s: int, real: bool, rounding: float
 ) -> tuple[list[int], set[int]] | None:
-    """Return the nodes to decode from, and the faulty ones; None if more than s results are wrong or missing.
+    """Find the faulty workers of the cyclic code; return (workers to decode from, faulty ones), or None if over s.
 
     Args:
-        rows: the results (d,), by the index of the worker's node.
-        real: see `_roots_of_unity`.
+        rows: the results (d,), by the index of the worker's node on the unit circle.
+        real: whether the code has real weights; see `_roots_of_unity`.
         rounding: the largest relative error of an honest result.
     """
     if n - len(rows) > s:
@@ -70,7 +70,9 @@ def locate_errors(
     known: dict[tuple[int, ...], tuple[Tensor, Tensor, Tensor]] = {}
 
     def measured(kept: list[int]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return power and squares of some results, and the errors of the others; all in one pass over memory."""
+        """Return the kept results' syndrome power and squared norms, and the other results' error norms, in one
+        pass.
+        """
         if tuple(kept) not in known:
             others = [place for place in finite if place not in kept]
             checks, implied = _roots_of_unity.checks(span, kept), _implied(span, kept, others)
@@ -82,6 +84,7 @@ def locate_errors(
         return known[tuple(kept)]
 
     def syndromes(kept: list[int]) -> Syndromes:
+        """Compute the `Syndromes` of the kept workers."""
         power, squares, _ = measured(kept)
         checks = _roots_of_unity.checks(span, kept)
         change = _roots_of_unity.moments(n, s, real, kept) @ checks.mH.to(node.dtype)
@@ -106,17 +109,17 @@ def locate_errors(
 
 
 def _implied(span: Tensor, kept: list[int], others: list[int]) -> Tensor:
-    """Return the weights (o, m) by which the results of m workers imply those of o others."""
+    """Return the weights (o, m) that predict the results of o other workers from those of m kept ones."""
     weights: Tensor = span[others] @ torch.linalg.pinv(span[kept])
     return weights
 
 
 def consistent_workers(syndromes: Callable[[list[int]], Syndromes], workers: list[int], most: int) -> list[int] | None:
-    """Return a set of workers, all but `most` at least, whose syndromes are no larger than rounding; None if none is.
+    """Find a subset of workers, excluding at most `most`, whose syndromes are within rounding error; else None.
 
     Args:
-        syndromes: computes those of some workers.
-        workers: all with a finite result.
+        syndromes: a function that computes the syndromes of a list of workers.
+        workers: all workers with a finite result.
         most: the largest number of excluded workers.
     """
     waiting, seen = [(tuple(workers), most)], set[tuple[int, ...]]()
@@ -140,7 +143,7 @@ def _total(power: Tensor) -> float:
 
 
 def _suspects(found: Syndromes, most: int) -> list[tuple[int, ...]]:
-    """Return the smallest sets of workers, the likeliest first, whose errors explain the power, or nearly all of it."""
+    """Propose the smallest sets of workers whose errors would explain the syndrome power, the likeliest first."""
     power, columns = found.power.to(torch.complex128), found.columns.to(torch.complex128)
     change = found.powers.to(torch.complex128)
     smoothed = (change @ power @ change.mH).unfold(0, most + 1, 1).unfold(1, most + 1, 1).diagonal().sum(-1)
@@ -162,14 +165,14 @@ def _suspects(found: Syndromes, most: int) -> list[tuple[int, ...]]:
 
 
 def _by_subspace(power: Tensor, columns: Tensor, most: int) -> Tensor:
-    """Return, for each dimension of the error subspace up to `most`, all workers by their column's distance from it."""
+    """For each error-subspace dimension up to `most`, sort the workers by their column's distance from it."""
     vectors = torch.linalg.eigh(power).eigenvectors.flip(1)
     outside = [(vectors[:, size:].mH @ columns).norm(dim=0) / columns.norm(dim=0) for size in range(1, most + 1)]
     return torch.stack(outside).argsort(dim=1, stable=True)
 
 
 def _by_enumeration(power: Tensor, columns: Tensor, order: Tensor, size: int, limit: float) -> list[tuple[int, ...]]:
-    """Return the set, of all of a size among the first workers of an order, that explains most, if it is enough."""
+    """Try all sets of `size` among the first workers in `order`; return the best if it leaves at most `limit` power."""
     first = size
     while first < len(order) and comb(first + 1, size) <= _TRIALS:
         first += 1
@@ -179,21 +182,21 @@ def _by_enumeration(power: Tensor, columns: Tensor, order: Tensor, size: int, li
 
 
 def _unexplained(power: Tensor, columns: Tensor, sets: Tensor) -> Tensor:
-    """Return the power (b,) that errors of sets of workers (b, k) do not explain."""
+    """Return for each of b candidate sets of faulty workers (b, k) the syndrome power that it leaves unexplained."""
     rest = _complement(columns, sets)
     unexplained: Tensor = (rest @ power @ rest).diagonal(dim1=1, dim2=2).real.sum(1)
     return unexplained
 
 
 def _complement(columns: Tensor, sets: Tensor) -> Tensor:
-    """Return the projections (b, q, q) to the orthogonal complements of the columns of sets of workers (b, k)."""
+    """Return the projections (b, q, q) onto the orthogonal complement of each worker set's (b, k) columns."""
     span, _ = torch.linalg.qr(columns.T[sets].mT)
     rest: Tensor = torch.eye(len(columns), dtype=columns.dtype) - span @ span.mH
     return rest
 
 
 def _by_beam_search(power: Tensor, columns: Tensor, most: int, limit: float) -> list[tuple[int, ...]]:
-    """Return a set that is found by adding one worker at a time to the most promising sets, if one explains enough."""
+    """Beam-search for a set of faulty workers that leaves at most `limit` power unexplained; [] if none is found."""
     m = columns.shape[1]
     sets: list[tuple[int, ...]] = [()]
     for _ in range(most):

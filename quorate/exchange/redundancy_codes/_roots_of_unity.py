@@ -48,7 +48,7 @@ def weights(n: int, s: int, real: bool) -> Tensor:
 
 
 def nodes(n: int) -> Tensor:
-    """Return the nodes z (n,), complex128."""
+    """Return the n-th roots of unity (n,) as complex128, one for each worker."""
     return torch.polar(torch.ones(n, dtype=torch.float64), 2 * math.pi / n * torch.arange(n, dtype=torch.float64))
 
 
@@ -63,11 +63,11 @@ def basis(n: int, s: int, real: bool) -> Tensor:
 
 
 def checks(span: Tensor, ranks: Sequence[int]) -> Tensor:
-    """Return the parity checks of m workers: orthonormal rows (q, m), whose products with honest results are 0.
+    """Return the parity checks for m workers: orthonormal rows (q, m) that are orthogonal to all honest results.
 
     Args:
-        span: (n, n - 2s), see `basis`.
-        ranks: of the m workers; q = m - (n - 2s) is 2s minus the number of excluded ones.
+        span: the basis (n, n - 2s) of the honest results; see `basis`.
+        ranks: the ranks of the m workers; q = m - (n - 2s) is 2s minus the number of excluded workers.
     """
     span = span[list(ranks)]
     whole, _ = torch.linalg.qr(span, mode="complete")
@@ -91,15 +91,16 @@ def moments(n: int, s: int, real: bool, ranks: Sequence[int]) -> Tensor:
 
 
 def combination(span: Tensor, ranks: Sequence[int], mean: Tensor) -> Tensor:
-    """Return the shortest weights c (m,) by which the results of m workers give a combination of all n honest ones.
+    """Return the minimum-norm weights (m,) by which m workers' results reproduce a combination of all n results.
 
     Args:
-        span: (n, n - 2s), see `basis`.
-        mean: (..., n), the weights of the combination(s) of all.
+        span: the basis (n, n - 2s) of the honest results; see `basis`.
+        mean: the weights (..., n) of the wanted combinations of all workers' results.
     """
     found: Tensor = mean.to(span.dtype) @ span @ torch.linalg.pinv(span[list(ranks)])
     return found
 
 
 def _first(n: int, s: int, real: bool) -> int:
+    """Return the lowest power of z in honest results: negative for the real code, 0 for the complex one."""
     return -((n - 2 * s - 1) // 2) if real else 0

@@ -27,7 +27,7 @@ def combined(rows: Sequence[Tensor], weights: Tensor, out: Tensor) -> Tensor:
     """Write the weighted sum of rows (d,) to `out` (d,), and return it.
 
     Args:
-        weights: (m,), float64 or complex128, which is also the dtype of the sum.
+        weights: the weights (m,), float64 or complex128, which is also the dtype in which the sum is computed.
     """
     numbers = weights.tolist()
     for first in range(0, len(out), _LONG):
@@ -39,7 +39,7 @@ def combined(rows: Sequence[Tensor], weights: Tensor, out: Tensor) -> Tensor:
 
 
 def gram(rows: Sequence[Tensor], weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the Gram matrix of linear combinations of rows, and the norms of the rows.
+    """Return the Gram matrix of q linear combinations of m rows, and the squared norms of the rows.
 
     Args:
         rows: m tensors (d,).

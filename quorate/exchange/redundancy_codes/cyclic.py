@@ -32,17 +32,17 @@ from quorate.exchange.redundancy_codes import Decoded, _error_locator, _roots_of
 
 @dataclass(frozen=True)
 class Cyclic:
-    """The result of worker i is the sum over its 2s + 1 batches j of W[i, j] times the gradient of j.
+    """The cyclic code: worker i sends the sum over its 2s + 1 batches j of W[i, j] times the gradient of j.
 
-    A result has d numbers, or, if W is complex, 2d: real and imaginary parts in turn.
+    A result has d elements, or 2d if W is complex: real and imaginary parts interleaved.
 
     Args:
         s: the number of workers that may be Byzantine or crash.
-        transport: "single": a result's numbers are float32; "double": float64.
-        numbers: "complex", or, for odd n, "real": half the bytes. Errors are located as well, but the mean is less
-            exact the more faulty workers are neighbours on the circle. With s = 5 of n = 45 drawn at random, the error
-            is 1.3 times that without faulty workers, in 1 of 100 draws 17 times, and at worst 320 times; complex, 1.4,
-            2.5 and 3.3.
+        transport: the precision of the results: "single" for float32, "double" for float64.
+        numbers: "complex", or, for odd n, "real", which halves the bytes. Errors are located just as well, but the mean
+            is less exact the more faulty workers are neighbours on the circle. With s = 5 of n = 45 drawn at random,
+            the error is 1.3 times that without faulty workers, in 1 of 100 draws 17 times, and at worst 320 times; with
+            "complex", 1.4, 2.5 and 3.3 times.
         tolerance: the relative difference that honest results may have besides rounding; more than 0 if machines
             differ, e.g. 1e-5.
     """
@@ -53,7 +53,7 @@ class Cyclic:
     tolerance: Annotated[float, Field(ge=0, lt=1)] = 0.0
 
     def batches(self, n: int, rank: int) -> tuple[int, ...]:
-        """Return the batches of a worker, ascending.
+        """Return the indices of the batches that a worker computes, ascending.
 
         Raises:
             Incompatible: if n is less than 2s + 1, or is even and `numbers` is "real".
@@ -109,6 +109,7 @@ class Cyclic:
         return self.tolerance + (2.0**-24 * 1.01 if self.transport == "single" else 2.0**-44)
 
     def _real(self, n: int) -> bool:
+        """Check that the code exists for n workers, and return whether it uses real weights."""
         require(
             n > 2 * self.s,
             f"cyclic with s = {self.s} needs at least {2 * self.s + 1} workers, got {n}",
@@ -123,7 +124,7 @@ class Cyclic:
 
 
 def _node(n: int, rank: int) -> int:
-    """Return the index of a worker's node on the circle: neighbouring ranks are a golden section apart."""
+    """Return a worker's position on the circle of n nodes; consecutive ranks are a golden-ratio step apart."""
     step = next(each for each in range(round(n * (5**0.5 - 1) / 2), n + 1) if gcd(each, n) == 1)
     return rank * step % n
 

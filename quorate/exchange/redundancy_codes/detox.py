@@ -63,7 +63,7 @@ class Detox:
         return True
 
     def groups(self, n: int) -> tuple[range, ...]:
-        """Return the ranks of each group, which are also the numbers of its batches.
+        """Return the ranks of each group, which are also the indices of the group's batches.
 
         Raises:
             Incompatible: if n is not a multiple of r, or there are too few groups for the aggregator.
@@ -91,7 +91,7 @@ class Detox:
         return sum_in_order(gradients)
 
     def vote(self, results: Sequence[Tensor | None]) -> replica_votes.VoteResult:
-        """Let the groups vote by the results of all workers, or by digests of them; the largest party of a group wins.
+        """Hold a vote in each group on the workers' results or their digests; the most common result wins.
 
         Raises:
             Incompatible: see `groups`.
@@ -100,7 +100,7 @@ class Detox:
         return vote if 2 * self.s < self.r else replica_votes.VoteResult(vote.majorities, ())
 
     def mean(self, winners: Sequence[Tensor], missing: int = 0) -> Tensor:
-        """Return the aggregate (d,), per batch, of the winning results (d,) of the groups, in their order.
+        """Aggregate the groups' winning results (d,) robustly, and divide by r to get a mean gradient per batch.
 
         Args:
             missing: the number of groups without any result; they count among those that Byzantine workers control.
@@ -130,6 +130,7 @@ class Detox:
         return Decoded(mean, tuple(sorted({*vote.faulty, *malformed})))
 
     def _rule(self, f: int) -> Aggregator:
+        """Return the configured aggregator, with `f` bound if it takes that setting."""
         rule = registry.find("aggregator", self.aggregator)
         return partial(rule, f=f) if "f" in registry.settings(rule) else rule
 

@@ -49,11 +49,11 @@ class Repetition:
 
     @property
     def by_digest(self) -> bool:
-        """Whether workers can vote by digests, see `vote`."""
+        """Whether workers can vote by digests, which needs a `tolerance` of 0; see `vote`."""
         return self.tolerance == 0
 
     def groups(self, n: int) -> tuple[range, ...]:
-        """Return the ranks of each group, which are also the numbers of its batches.
+        """Return the ranks of each group, which are also the indices of the group's batches.
 
         Raises:
             Incompatible: if n is not a multiple of r.
@@ -73,7 +73,7 @@ class Repetition:
         return sum_in_order(gradients)
 
     def vote(self, results: Sequence[Tensor | None]) -> replica_votes.VoteResult:
-        """Let the groups vote by the results of all workers, or by digests of them; see `replica_votes.digest`.
+        """Hold a majority vote in each group on the workers' results or their digests; see `replica_votes.digest`.
 
         Any worker of a group's majority can send the winning result; if its digest differs, the next one does.
 

@@ -1,11 +1,11 @@
-"""Sparse collectives: all-reduce algorithms for vectors of which each worker sends a few entries.
+"""Sparse collectives: all-reduce algorithms for vectors of which each worker sends only a few entries.
 
-A sparse collective is a function in a file of its name, `(node, mine: SparseMessage) -> SparseSum`, and beside it
-stands `cost(n, load, latency, rate)`: the seconds it should take between n workers whose links are equal and otherwise
-idle. All workers end with the same bits, on the simulator and on real processes.
+A sparse collective is a function in a file of its name, `(node, mine: SparseMessage) -> SparseSum`. The same file has
+`cost(n, load, latency, rate)`: the seconds that it should take between n workers whose links are equal and otherwise
+idle. All workers get bit-identical results, on the simulator and on real processes.
 
-The messages of one collective have a tag of their own, so that several collectives may run at once; all workers start
-them in the same order.
+The messages of each collective have their own tag, so that several collectives may run at once; all workers start them
+in the same order.
 """
 
 from __future__ import annotations
@@ -36,26 +36,26 @@ F = TypeVar("F", bound=Callable[..., Any])
 AT_ONCE = 16
 """The largest number of sparse collectives of a worker that may run at once."""
 TAGS = range((1 << 20) - AT_ONCE, 1 << 20)
-"""The tags of their messages, which no program may use."""
+"""The message tags reserved for sparse collectives, which no program may use."""
 
 _ROW_COUNT = 4  # bytes of the number of rows that a chain sends after a head of any length
 
 
 class Entries(NamedTuple):
-    """Some entries of a vector: their indices (k,), int64, ascending, each there once, and their values (k,)."""
+    """A sparse vector: distinct ascending int64 indices (k,), and their values (k,)."""
 
     indices: Tensor
     values: Tensor
 
 
 class Load(NamedTuple):
-    """The size of the messages of a sparse collective, as far as it is known before; equal on all workers.
+    """The expected size of the messages of a sparse collective, known in advance and equal on all workers.
 
     Args:
-        d: entries of the vector.
-        width: bytes of an entry.
-        entries: how many a worker sends.
-        message_bytes: of a worker's encoded message.
+        d: number of entries of the vector.
+        width: bytes per entry.
+        entries: number of entries that a worker sends.
+        message_bytes: bytes of a worker's encoded message.
     """
 
     d: int
@@ -78,9 +78,9 @@ class SparseMessage:
         like: tensors of the shapes that all workers' messages have; of `Ragged` ones, the largest.
         share: this worker's weight in the sum.
         codec: the codec of all messages.
-        update: this worker's, (d,); its memory is free for other use.
-        at: the step.
-        weights: one per worker, which sum to 1; None: all equal.
+        update: this worker's update (d,); its memory may be reused.
+        at: the step context.
+        weights: one weight per worker, summing to 1; None: all equal.
         is_cleared: whether the codec has set the update to zero.
     """
 
@@ -97,6 +97,7 @@ class SparseMessage:
         """Return the weighted sum (d,) of the decoded messages of all workers, which are in the order of ranks."""
 
         def add_up() -> Tensor:
+            """Validate and decode all messages, and return their weighted sum."""
             checked = list(require_shapes(messages, self.like, self.codec))
             weights = [1 / len(messages)] * len(messages) if self.weights is None else self.weights
             if (
@@ -121,7 +122,7 @@ class SparseMessage:
         return Entries(*entries(self.codec, head, tuple(side), self.update, self.at))
 
     def zeros(self) -> Tensor:
-        """Return a vector (d,) of zeros, in the update's memory if the message does not use it; call it once."""
+        """Return a zero vector (d,), reusing the update's memory unless the message uses it; call this only once."""
         if self._holds_message:
             return torch.zeros_like(self.update)
         return self.update if self.is_cleared else self.update.zero_()
@@ -146,7 +147,7 @@ class SparseSum(NamedTuple):
     """The result of a sparse collective.
 
     Args:
-        total: (d,), to be read only.
+        total: the sum (d,), read-only.
         left: entries of this worker that the collective has dropped from the total; they go into its residual.
     """
 
@@ -158,18 +159,18 @@ class SparseCollective(Protocol):
     """An all-reduce of sparse vectors."""
 
     def __call__(self, node: Node, mine: SparseMessage, /) -> Awaitable[SparseSum]:
-        """Sum the entries that all workers send, each times its worker's share."""
+        """Sum the entries that all workers send, each multiplied by its worker's weight."""
 
 
 class SparseCost(Protocol):
     """The time of a sparse collective, in closed form."""
 
     def __call__(self, n: int, load: Load, latency: float, rate: float) -> float:
-        """Return seconds.
+        """Return the predicted seconds of a sparse collective.
 
         Args:
-            n: workers.
-            load: the size of their messages; which entries they hold is taken to be independent between workers.
+            n: number of workers.
+            load: the size of their messages; the workers' choices of entries are assumed to be independent.
             latency: seconds one way between two workers.
             rate: bytes per second that each worker can send, and receive at the same time.
         """
@@ -187,17 +188,17 @@ def is_lossy(collective: Any) -> bool:
 
 
 def cost_of(collective: Any) -> SparseCost | None:
-    """Return the `cost` that stands in the file of a sparse collective; None if there is none."""
+    """Return the `cost` function defined in a sparse collective's module; None if there is none."""
     return collectives.cost_of(collective)  # type: ignore[return-value]
 
 
 def sends_entries(codec: Codec) -> bool:
-    """Return whether a codec's messages hold some entries and their indices, since it begins with a sparsifier."""
+    """Return whether a codec's messages are sparse (values and indices), i.e. it begins with a sparsifier."""
     return sparsifier_of(codec) is not None
 
 
 def load_of(codec: Codec, like: Tensor) -> Load:
-    """Return the size of the messages of a codec that begins with a sparsifier, for updates like this one, (d,).
+    """Estimate the message size of a codec that begins with a sparsifier, for updates shaped like `like` (d,).
 
     If messages differ in length, the number of entries is taken from the sparsifier's ratio, as after a warm-up.
     """
@@ -215,19 +216,19 @@ def load_of(codec: Codec, like: Tensor) -> Load:
 
 
 def density(share: float, workers: int) -> float:
-    """Return the expected density of a sum of sparse vectors, if each worker sends a part `share` of the entries.
+    """Return the expected density of a sum of sparse vectors, if each worker sends the fraction `share` of the entries.
 
-    Which entries these are is taken to be independent between workers.
+    The workers' choices of entries are assumed to be independent.
     """
     return 1.0 - (1.0 - share) ** workers
 
 
 @contextmanager
 def next_tag(node: Node) -> Iterator[int]:
-    """Take part in the next sparse collective; yields the tag of its messages, which is the same on all workers.
+    """Reserve the message tag of the next sparse collective within the context; it is the same on all workers.
 
     Raises:
-        RunError: if too many are running.
+        RunError: if too many sparse collectives are running.
     """
     started, running = _RUNNING.setdefault(node, ([0], set()))
     tag = TAGS[started[0] % AT_ONCE]
@@ -245,7 +246,7 @@ def next_tag(node: Node) -> Iterator[int]:
 
 
 _RUNNING: WeakKeyDictionary[Node, tuple[list[int], set[int]]] = WeakKeyDictionary()
-"""Of each node, the number of sparse collectives that it has started, and the tags of those that are running."""
+"""For each node, the number of sparse collectives that it has started, and the tags of those still running."""
 
 
 def encode_entries(part: Entries, length: int) -> Ragged:
@@ -260,16 +261,16 @@ def encode_entries(part: Entries, length: int) -> Ragged:
 
 
 def encoded_bytes(count: float, length: int, width: int) -> float:
-    """Return the bytes that `encode_entries` makes of a number of entries of a vector of some length."""
+    """Return the size of the `encode_entries` message for `count` entries of `width` bytes, out of `length`."""
     whole = round(count)
     return float(min(length * width, whole * width + index_coding.size(whole, length)))
 
 
 def decode_entries(message: Message, length: int) -> Entries:
-    """Invert `encode_entries`; of a vector that was sent as a whole, all indices are returned.
+    """Decode a message of `encode_entries`; for a vector that was sent dense, all indices are returned.
 
     Raises:
-        QuorateError: if a message's bytes are no such entries.
+        QuorateError: if the message is malformed.
     """
     values, encoded = message
     if len(values) == length and not len(encoded):
@@ -278,14 +279,14 @@ def decode_entries(message: Message, length: int) -> Entries:
 
 
 def like_entries(values: Tensor, length: int) -> Ragged:
-    """Return tensors of the largest shapes that `encode_entries` makes."""
+    """Return a ragged template with the largest shapes that `encode_entries` can produce, for receiving."""
     rows = length if length * (values.element_size() + 4) <= RAGGED_BYTES else 0
     meta = values.to("meta")
     return Ragged((meta.new_empty(rows), meta.new_empty(4 * rows, dtype=index_coding.DTYPE)))
 
 
 def add_entries(one: Entries, other: Entries, length: int) -> Entries:
-    """Add two sparse vectors of some length; their order makes no difference to a bit."""
+    """Add two sparse vectors of the given length; the result is bit-identical in either order."""
     if len(one.indices) < len(other.indices):
         one, other = other, one
     if len(one.indices) == length:

@@ -36,7 +36,7 @@ _WORTH_IT = 0.8  # of the seconds of `gather`, which drops nothing, and whose ti
 
 
 def auto(node: Node, mine: SparseMessage, *, latency: Seconds = 100e-6, rate: Rate = 125e6) -> Awaitable[SparseSum]:
-    """Sum all workers' entries; see `quorate.exchange.sparse_collectives.SparseCollective`.
+    """Sum all workers' sparse messages by the algorithm predicted to be fastest; see `SparseCollective`.
 
     The choice depends on nothing but the arguments, so that it is the same on all workers and engines. `tree` is among
     the choices if there is error feedback, which keeps the entries that it drops.
@@ -61,7 +61,7 @@ def chosen(n: int, load: Load, latency: float = 100e-6, rate: float = 125e6, *, 
 
 
 def on_gloo(name: str, n: int, load: Load, latency: float, rate: float) -> float:
-    """Return the seconds of an algorithm on real processes: its closed form, and a worker's own time per message.
+    """Predict the named sparse collective's seconds on real processes: its cost formula plus overhead per message.
 
     Messages on point-to-point connections don't wait until the receiver is ready, unlike those of gloo's all-reduce.
     """
@@ -74,5 +74,5 @@ def on_gloo(name: str, n: int, load: Load, latency: float, rate: float) -> float
 
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
-    """Return the seconds of the choice among the algorithms that drop nothing; as exact as its own `cost`."""
+    """Return the predicted seconds of the lossless algorithm that `auto` would choose."""
     return _ALGORITHMS[chosen(n, load, latency, rate)][1](n, load, latency, rate)

@@ -11,7 +11,7 @@ from quorate.exchange.sparse_collectives import Load, SparseMessage, SparseSum
 
 
 async def dense(node: Node, mine: SparseMessage) -> SparseSum:
-    """Sum all workers' entries; see `quorate.exchange.sparse_collectives.SparseCollective`."""
+    """Expand this worker's sparse message to a dense vector, and all-reduce it; see `SparseCollective`."""
     indices, values = mine.entries()
     own = mine.zeros()
     own[indices] = values
@@ -19,5 +19,5 @@ async def dense(node: Node, mine: SparseMessage) -> SparseSum:
 
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
-    """Return seconds; as exact as those of `backend`."""
+    """Return the predicted seconds, which are those of the `backend` all-reduce of the dense vector."""
     return backend.cost(n, load.dense, latency, rate)

@@ -12,10 +12,10 @@ from quorate.exchange.sparse_collectives import Load, SparseMessage, SparseSum
 
 
 async def gather(node: Node, mine: SparseMessage) -> SparseSum:
-    """Sum all workers' entries; see `quorate.exchange.sparse_collectives.SparseCollective`. Takes O(n k) memory."""
+    """All-gather the encoded messages, and sum them locally, with O(n k) memory; see `SparseCollective`."""
     return SparseSum(mine.total(await node.all_gather(mine.message, mine.like)))
 
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
-    """Return seconds; exact if all messages are as long as `load` states, and travel on point-to-point connections."""
+    """Return the seconds of the all-gather; exact if all messages match `load` and use point-to-point connections."""
     return latency + (n - 1) * load.message_bytes / rate if n > 1 else 0.0

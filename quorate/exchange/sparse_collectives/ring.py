@@ -32,7 +32,7 @@ from quorate.exchange.sparse_collectives import (
 
 
 async def ring(node: Node, mine: SparseMessage) -> SparseSum:
-    """Sum all workers' entries; see `quorate.exchange.sparse_collectives.SparseCollective`.
+    """Sum all workers' sparse entries by a reduce-scatter and an all-gather around a ring; see `SparseCollective`.
 
     Range c is summed from rank c upwards, round to c - 1.
     """
@@ -65,7 +65,7 @@ async def ring(node: Node, mine: SparseMessage) -> SparseSum:
 
 
 def _cut(own: Entries, edges: list[int]) -> list[Entries]:
-    """Divide entries among ranges of indices; in each range, indices count from its start."""
+    """Split sparse entries at the index boundaries `edges`; in each range, indices count from its start."""
     places = torch.searchsorted(own.indices, torch.tensor(edges)).tolist()
     return [
         Entries(own.indices[low:high] - edge, own.values[low:high])
@@ -74,6 +74,7 @@ def _cut(own: Entries, edges: list[int]) -> list[Entries]:
 
 
 def _fill(place: Tensor, message: Message) -> None:
+    """Decode a message of entries, and write them into a slice of the result."""
     indices, values = decode_entries(message, len(place))
     if len(values) == len(place):
         place.copy_(values)
@@ -82,9 +83,9 @@ def _fill(place: Tensor, message: Message) -> None:
 
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
-    """Return seconds, if workers choose their entries independently, and as many in each range.
+    """Return the predicted seconds, assuming that workers choose their entries independently and evenly across ranges.
 
-    The sum of m workers fills a part 1 - (1 - entries / d)^m of a range.
+    The sum of m workers fills a fraction 1 - (1 - entries / d)^m of a range.
     """
     if n == 1:
         return 0.0

@@ -36,9 +36,9 @@ from quorate.exchange.sparse_collectives import (
 
 @lossy
 async def tree(node: Node, mine: SparseMessage) -> SparseSum:
-    """Sum the largest of all workers' entries; see `quorate.exchange.sparse_collectives.SparseCollective`.
+    """Sum all workers' entries along a binomial tree, keeping only the largest at each merge; see `SparseCollective`.
 
-    Of the sum of two messages, as many entries are kept as the longer one has.
+    The sum of two messages keeps as many entries as the longer one has.
     """
     n, rank, own = node.size, node.rank, own_entries(mine)
     total, part = mine.zeros(), Entries(own.indices, own.values * mine.share)
@@ -66,7 +66,7 @@ async def tree(node: Node, mine: SparseMessage) -> SparseSum:
 
 
 def _largest(part: Entries, count: int) -> tuple[Entries, Entries]:
-    """Divide entries into those of the largest absolute values and the rest."""
+    """Split sparse entries into the `count` with the largest absolute values, and the rest."""
     kept = torch.zeros(len(part.indices), dtype=torch.bool)
     kept[part.values.abs().topk(min(count, len(kept)), sorted=False).indices] = True
     return Entries(part.indices[kept], part.values[kept]), Entries(part.indices[~kept], part.values[~kept])
@@ -76,7 +76,7 @@ def _dropped(own: Entries, share: float, result: Tensor, cut: Sequence[Entries],
     """Return the entries that go into this worker's residual, in the units of its own update.
 
     Args:
-        result: the indices in the result.
+        result: the indices of the entries in the final sum.
         cut: the entries that this worker has cut off partial sums.
     """
     out = ~torch.isin(own.indices, result, assume_unique=True)
@@ -89,6 +89,6 @@ def _dropped(own: Entries, share: float, result: Tensor, cut: Sequence[Entries],
 
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
-    """Return seconds; exact if n is a power of two and every message has `load.entries` entries, otherwise at most."""
+    """Return the predicted seconds: exact if n is a power of two and messages match `load`, else an upper bound."""
     levels = (n - 1).bit_length()
     return 2 * levels * (latency + encoded_bytes(load.entries, load.d, load.width) / rate)

@@ -78,7 +78,7 @@ def metropolis(rank: int, peers: Iterable[int], degree: Callable[[int], int]) ->
 
 
 def regular(rank: int, peers: Iterable[int]) -> Neighbors:
-    """Return equal weights for a worker and its neighbours: those of `metropolis` if all degrees are equal."""
+    """Return equal mixing weights for a worker and its neighbours, as (peer, weight) pairs in rank order."""
     ranks = sorted({rank, *peers})
     return tuple((peer, 1 / len(ranks)) for peer in ranks)
 
@@ -95,6 +95,7 @@ def out_neighbors(topology: Topology, rank: int, size: int, step: int) -> Neighb
 
 @lru_cache(maxsize=32)
 def _columns(topology: Topology, size: int, step: int) -> list[list[tuple[int, float]]]:
+    """Return all columns of a step's mixing matrix: for each worker, the (receiver, weight) pairs that it sends to."""
     columns: list[list[tuple[int, float]]] = [[] for _ in range(size)]
     for rank in range(size):
         for peer, weight in topology(rank, size, step):

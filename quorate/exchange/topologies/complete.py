@@ -18,4 +18,5 @@ def complete(rank: int, size: int, step: int) -> Neighbors:
 
 @lru_cache(maxsize=16)
 def _all(size: int) -> Neighbors:
+    """Return (rank, weight) for all workers, with equal weights; cached."""
     return regular(0, range(size))

@@ -1,4 +1,4 @@
-"""The static exponential graph, undirected: neighbours are the ranks 1, 2, 4, 8, ... before and after the own.
+"""The static exponential graph, undirected: a worker's neighbours are 1, 2, 4, 8, ... ranks before and after it.
 
 About 2 log2(n) messages per worker and step, and a spectral gap of about 1 / log2(n).
 

@@ -16,7 +16,7 @@ from quorate.exchange.topologies import Neighbors, periodic, regular
 
 
 def steps_to_all(size: int) -> int:
-    """Return the period ceil(log2(size)), at least 1."""
+    """Return the topology's period in steps: ceil(log2(size)), at least 1."""
     return max(1, (size - 1).bit_length())
 
 

@@ -23,11 +23,11 @@ Edges = set[tuple[int, int]]
 
 @periodic(1)
 def random_regular(rank: int, size: int, step: int, *, degree: int = 4, seed: int = 0) -> Neighbors:
-    """Return the worker's neighbours and itself, with equal weights.
+    """Return the worker's neighbours in a random regular graph, and the worker itself, with equal weights.
 
     Args:
-        degree: neighbours per worker, at least 2; with no more other workers than that, the graph is complete.
-        seed: of the graph; it does not depend on the run's seed.
+        degree: neighbours per worker, at least 2; if there are no more other workers than that, the graph is complete.
+        seed: the seed of the graph, which is independent of the run's seed.
 
     Raises:
         RecipeError: if there is no such connected graph: if the degree is less than 2, or degree and size are odd.
@@ -37,6 +37,7 @@ def random_regular(rank: int, size: int, step: int, *, degree: int = 4, seed: in
 
 @lru_cache(maxsize=16)
 def _graph(size: int, degree: int, seed: int) -> list[Neighbors]:
+    """Draw a connected random regular graph, and return each worker's neighbours with their weights; cached."""
     if degree < 2:
         raise RecipeError(f"`degree` must be at least 2 to connect all workers, got {degree}", "degree = 4")
     if degree >= size - 1:
@@ -55,7 +56,7 @@ def _graph(size: int, degree: int, seed: int) -> list[Neighbors]:
 
 
 def _draw(size: int, degree: int, rand: Rand) -> list[set[int]] | None:
-    """Draw a graph that may be disconnected; None if the drawing failed."""
+    """Draw a random regular graph, possibly disconnected, as each worker's set of neighbours; None on failure."""
     if degree == 2:  # a connected one is a cycle through all workers
         order = _shuffled(list(range(size)), rand)
         edges: Edges | None = {(rank, order[position - 1]) for position, rank in enumerate(order)}

@@ -10,6 +10,6 @@ from quorate.exchange.topologies import Neighbors, periodic
 
 @periodic(1)
 def ring(rank: int, size: int, step: int) -> Neighbors:
-    """Return the two neighbours and the worker itself; there is one neighbour of two workers, and none of one."""
+    """Return the worker's two ring neighbours and itself, with equal weights; fewer if there are under 3 workers."""
     peers = sorted({(rank - 1) % size, rank, (rank + 1) % size})
     return [(peer, 1 / len(peers)) for peer in peers]

@@ -21,9 +21,9 @@ def torus(rank: int, size: int, step: int, *, rows: int | None = None, columns: 
     """Return the workers above, below, left and right, and the worker itself, with equal weights.
 
     Args:
-        rows: by default size / columns; without either, the largest divisor of size up to its square root, so that a
-            prime number of workers has one row.
-        columns: by default size / rows.
+        rows: number of rows; by default size / columns. If neither is given, the largest divisor of size up to its
+            square root, so a prime number of workers has one row.
+        columns: number of columns; by default size / rows.
 
     Raises:
         RecipeError: if rows * columns is not the number of workers.
@@ -32,7 +32,7 @@ def torus(rank: int, size: int, step: int, *, rows: int | None = None, columns: 
 
 
 def shape(size: int, rows: int | None = None, columns: int | None = None) -> tuple[int, int]:
-    """Return (rows, columns); see `torus`."""
+    """Validate a torus's rows and columns for `size` workers, fill in the missing ones, and return both."""
     nearest = next(divisor for divisor in range(isqrt(size), 0, -1) if size % divisor == 0)
     for name, given in (("rows", rows), ("columns", columns)):
         if given is not None and (given < 1 or size % given):

@@ -50,7 +50,7 @@ def test_the_placeholder_must_be_the_only_codec(around):
         (("dense", "top_q"), "has no candidate `top_q`\nhint: did you mean `top_k`?"),
         (("chain",), "has no candidate `chain`"),
         (("top_k 0",), "input should be greater than 0, got 0\nhint: ratio = 0.001"),
-        (("top_k 1 2",), "can't read the candidate `top_k 1 2`\nhint: a codec and a number at most"),
+        (("top_k 1 2",), "can't read the candidate `top_k 1 2`\nhint: write a codec and at most one number"),
     ],
 )
 def test_all_candidates_are_built_before_one_is_chosen(candidates, expected):

@@ -196,7 +196,7 @@ def test_finds_the_sparsifier():
     [
         (PowerSgd(), "the only codec"),
         (Adaptive(), "the only codec"),
-        (ErrorFeedback(TopK()), "stands twice"),
+        (ErrorFeedback(TopK()), "is listed twice"),
         (RandomK(0.1, scaled=True), "grows from step to step"),
         (Chain((RandomK(0.1, scaled=True), Int8())), "grows from step to step"),
     ],

@@ -32,5 +32,5 @@ def test_is_the_momentum_of_sgd_with_another_learning_rate():
 
 @pytest.mark.parametrize("beta", [-0.1, 1.0, float("nan")])
 def test_refuses_a_share_that_is_out_of_range(beta):
-    with pytest.raises(RecipeError, match="`beta` is from 0 to below 1"):
+    with pytest.raises(RecipeError, match="`beta` must be from 0 to below 1"):
         Momentum(beta)

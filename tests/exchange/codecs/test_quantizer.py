@@ -142,7 +142,7 @@ def test_comes_last_and_is_never_summed(codec):
 @every
 def test_blocks_are_multiples_of_8(codec):
     for block in (0, 4, 12):
-        with pytest.raises(RecipeError, match=f"a multiple of 8 entries, got {block}\nhint: block = 1024"):
+        with pytest.raises(RecipeError, match=f"must be a multiple of 8, got {block}\nhint: block = 1024"):
             replace(codec, block=block)
 
 

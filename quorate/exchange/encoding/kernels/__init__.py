@@ -23,7 +23,7 @@ _OLDEST = (8, 0)  # compute capability that Triton needs
 
 
 class Fused(Protocol):
-    """The two passes of a quantiser: see `quorate.exchange.codecs._quantizer.Quantizer`.
+    """The fused GPU kernels of a quantiser, for encoding and decoding; see `Quantizer`.
 
     Args of both:
         x, total: (d,), float32, contiguous.
@@ -32,22 +32,23 @@ class Fused(Protocol):
     """
 
     def encode(self, x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
-        """Fill codes and numbers; if `take`, subtract the decoded values from x."""
+        """Quantise x into `codes` and the block parameters `numbers`; if `take`, subtract the decoded values from x."""
 
     def decode(self, total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: float | None) -> None:
-        """Add `share` times the decoded values to the total; if it is None, write them there."""
+        """Add `share` times the decoded values to `total`; if `share` is None, overwrite `total` with them."""
 
 
 def usable(x: Tensor, block: int = 1) -> bool:
-    """Return whether kernels run on x, of shape (d,), in blocks of so many entries."""
+    """Return whether the Triton kernels can run on x (d,) with the given block size, on its device."""
     return x.is_cuda and fitting(x, block) and _there(x.device)
 
 
 def fitting(x: Tensor, block: int = 1) -> bool:
-    """Return whether kernels support the shape and dtype of x, on any device."""
+    """Return whether the kernels support the shape and dtype of x and the block size, whatever the device."""
     return x.dtype in _DTYPES and x.is_contiguous() and block <= LONGEST and len(x) > 0
 
 
 @cache
 def _there(device: torch.device) -> bool:
+    """Return whether Triton is installed and supports a CUDA device's compute capability."""
     return find_spec("triton") is not None and torch.cuda.get_device_capability(device) >= _OLDEST

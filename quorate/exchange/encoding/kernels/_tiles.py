@@ -13,7 +13,7 @@ EXACT = {"enable_fp_fusion": False}  # a product is rounded before it is added, 
 
 @triton.jit
 def loaded(x: tl.tensor, first: tl.tensor, d: int, TILE: tl.constexpr) -> tl.tensor:
-    """Return the entries (TILE,) from `first` on as float32, with zeros beyond d; whole tiles by wide loads."""
+    """Load one tile of x from offset `first` as float32, with zeros beyond d; full tiles use unmasked loads."""
     place = first + tl.arange(0, TILE)
     piece = tl.load(x + place) if first + TILE <= d else tl.load(x + place, mask=place < d, other=0.0)
     return piece.to(tl.float32)
@@ -21,13 +21,13 @@ def loaded(x: tl.tensor, first: tl.tensor, d: int, TILE: tl.constexpr) -> tl.ten
 
 @triton.jit
 def fetched(x: tl.tensor, place: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> tl.tensor:
-    """Return the entries at places that fit and are below d, else zeros; by wide loads if `whole`: all are below d."""
+    """Load x at the positions where `fits` holds and that are below d, else 0; `whole` skips the bounds check."""
     return tl.load(x + place, mask=fits, other=0) if whole else tl.load(x + place, mask=fits & (place < d), other=0)
 
 
 @triton.jit
 def put(x: tl.tensor, place: tl.tensor, value: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> None:
-    """Write to the places that `fetched` reads."""
+    """Store values at the positions where `fits` holds and that are below d; `whole` skips the bounds check."""
     if whole:
         tl.store(x + place, value, mask=fits)
     else:
@@ -35,12 +35,12 @@ def put(x: tl.tensor, place: tl.tensor, value: tl.tensor, fits: tl.tensor, d: in
 
 
 def rows_of(block: int) -> tuple[int, int, int]:
-    """Return the number of blocks per program, the padded length of a block, and the number of warps."""
+    """Return for a block size the number of blocks per kernel program, the padded block length, and the warps."""
     width = triton.next_power_of_2(block)
     rows = max(1, TILE // width)
     return rows, width, 8 if rows * width >= TILE else 4
 
 
 def on(x: Tensor) -> torch.cuda.device_of:
-    """Launch kernels on the GPU of a tensor."""
+    """Return a context in which kernels are launched on a tensor's GPU."""
     return torch.cuda.device_of(x)

@@ -52,6 +52,7 @@ def _find(
     TILE: tl.constexpr,
     ROOM: tl.constexpr,
 ) -> None:
+    """Kernel: count each tile's entries above the threshold, and record the positions of the first `ROOM`."""
     tile = tl.program_id(0).to(tl.int64)
     first = tile * TILE
     inside = tl.arange(0, TILE)
@@ -76,6 +77,7 @@ def _fetch(
     ROOM: tl.constexpr,
     TOGETHER: tl.constexpr,
 ) -> None:
+    """Kernel: write the indices and magnitudes of the recorded entries, for tiles with at most `ROOM` of them."""
     tile = tl.program_id(0).to(tl.int64) * TOGETHER + tl.arange(0, TOGETHER)
     count = tl.load(counts + tile, mask=tile < tiles, other=0)
     start = tl.load(ends + tile, mask=tile < tiles, other=0) - count
@@ -101,6 +103,7 @@ def _reread(
     TILE: tl.constexpr,
     ROOM: tl.constexpr,
 ) -> None:
+    """Kernel: rescan each tile with more than `ROOM` entries above the threshold, and write all of them."""
     tile = tl.program_id(0).to(tl.int64)
     count = tl.load(counts + tile)
     if count > ROOM:

@@ -15,11 +15,11 @@ from quorate.exchange.encoding.kernels._tiles import fetched, on, rows_of
 
 
 def largest_of_blocks(x: Tensor, block: int) -> Tensor:
-    """Return the index of the largest entry of each block, among equal ones the first: (ceil(d / block),), int64.
+    """Return the index of each block's largest-magnitude entry, the first of ties: (ceil(d / block),), int64.
 
     Args:
-        x: (d,).
-        block: at most `LONGEST` entries; the last block may be shorter.
+        x: the vector, of shape (d,).
+        block: the number of entries per block, at most `LONGEST`; the last block may be shorter.
     """
     blocks, (rows, width, warps) = triton.cdiv(len(x), block), rows_of(block)
     indices = x.new_empty(blocks, dtype=torch.int64)
@@ -32,6 +32,7 @@ def largest_of_blocks(x: Tensor, block: int) -> Tensor:
 def _largest(
     x: tl.tensor, indices: tl.tensor, d: int, blocks: int, BLOCK: tl.constexpr, ROWS: tl.constexpr, WIDTH: tl.constexpr
 ) -> None:
+    """Kernel: write the index of the largest-magnitude entry of each block."""
     row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
     inside = tl.arange(0, WIDTH)[None, :]
     place = row[:, None] * BLOCK + inside

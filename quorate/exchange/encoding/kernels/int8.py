@@ -1,4 +1,4 @@
-"""The passes of `quorate.exchange.codecs.int8`.
+"""Triton kernels that encode and decode for `quorate.exchange.codecs.int8`.
 
 Encoding reads 4 bytes per entry and writes 1, and 4 more if x keeps the residual; decoding reads 5 and writes 4.
 """
@@ -20,7 +20,7 @@ _ROUNDING = tl.constexpr(1.5 * 2**23)  # floats of this size are whole numbers: 
 
 
 def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
-    """Encode all blocks; see `Fused`."""
+    """Quantise x to int8 codes and one step per block on the GPU; see `Fused`."""
     rows, width, warps = rows_of(block)
     with on(x):
         _encode[(triton.cdiv(len(numbers), rows),)](
@@ -30,7 +30,7 @@ def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool)
 
 
 def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: float | None) -> None:
-    """Decode all blocks; see `Fused`."""
+    """Decode int8 codes on the GPU, and add them to `total` or overwrite it; see `Fused`."""
     rows, width, warps = rows_of(block)
     with on(total):
         _decode[(triton.cdiv(len(numbers), rows),)](
@@ -54,6 +54,7 @@ def _encode(
     ROWS: tl.constexpr,
     WIDTH: tl.constexpr,
 ) -> None:
+    """Kernel: quantise blocks of x to int8 codes and steps; with `TAKE`, leave the residual in x."""
     row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
     inside = tl.arange(0, WIDTH)[None, :]
     place, fits = row[:, None] * BLOCK + inside, inside < BLOCK
@@ -82,6 +83,7 @@ def _decode(
     ROWS: tl.constexpr,
     WIDTH: tl.constexpr,
 ) -> None:
+    """Kernel: multiply int8 codes by their block's step; with `ADD`, add `share` times the result to `total`."""
     row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
     inside = tl.arange(0, WIDTH)[None, :]
     place, fits = row[:, None] * BLOCK + inside, inside < BLOCK

@@ -1,4 +1,4 @@
-"""The passes of `quorate.exchange.codecs.sign` (one number per block) and `one_bit` (two): eight signs make a byte.
+"""Triton kernels for the codecs `sign` (one mean per block) and `one_bit` (two); eight signs make a byte.
 
 Encoding reads 4 bytes per entry and writes 1/8, and 4 more if x keeps the residual; decoding reads 4 1/8 and writes 4.
 """
@@ -16,7 +16,7 @@ _MOST = torch.finfo(torch.float32).max
 
 
 def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
-    """Encode all blocks; see `Fused`."""
+    """Quantise x to packed sign bits and per-block means on the GPU; see `Fused`."""
     rows, width, warps = rows_of(block)
     with on(x):
         _encode[(triton.cdiv(len(numbers), rows),)](
@@ -26,7 +26,7 @@ def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool)
 
 
 def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: float | None) -> None:
-    """Decode all blocks; see `Fused`."""
+    """Decode packed sign bits on the GPU, and add them to `total` or overwrite it; see `Fused`."""
     rows, width, warps = rows_of(block)
     with on(total):
         _decode[(triton.cdiv(len(numbers), rows),)](
@@ -37,7 +37,7 @@ def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: flo
 
 @triton.jit
 def _decoded(negative: tl.tensor, first: tl.tensor, second: tl.tensor, PAIR: tl.constexpr) -> tl.tensor:
-    """Return the values of bits (rows, bytes, 8), given the blocks' numbers (rows,), in the definitions' arithmetic."""
+    """Map sign bits (rows, bytes, 8) to values, given each block's means (rows,), rounding as the CPU codecs do."""
     plus = first[:, None, None]
     minus = (second - first)[:, None, None] + plus if PAIR else -plus
     return tl.where(negative, minus, plus)
@@ -57,6 +57,7 @@ def _encode(
     ROWS: tl.constexpr,
     BYTES: tl.constexpr,
 ) -> None:
+    """Kernel: pack the sign bits of blocks of x and compute their means; with `TAKE`, leave the residual in x."""
     row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
     byte = tl.arange(0, BYTES)
     bit = tl.arange(0, 8)[None, None, :]
@@ -103,6 +104,7 @@ def _decode(
     ROWS: tl.constexpr,
     BYTES: tl.constexpr,
 ) -> None:
+    """Kernel: decode sign bits to their block's means; with `ADD`, add `share` times the result to `total`."""
     row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
     byte = tl.arange(0, BYTES)
     bit = tl.arange(0, 8)[None, None, :]

@@ -16,19 +16,20 @@ _PROGRAMS = 1024  # about 8 for each multiprocessor of a large GPU; each has a s
 
 
 def moments(x: Tensor) -> tuple[float, float]:
-    """Return the sums of the entries of x, of shape (d,), and of their squares."""
+    """Return the sum of the entries of x (d,), and the sum of their squares."""
     total, square = _partial(x, magnitudes=False).double().sum(dim=0).tolist()
     return total, square
 
 
 def magnitudes(x: Tensor) -> tuple[float, float]:
-    """Return the sum and the largest of the absolute values of x, of shape (d,)."""
+    """Return the sum and the maximum of the absolute values of x (d,)."""
     partial = _partial(x, magnitudes=True)
     total, top = partial[:, 0].double().sum(), partial[:, 1].max().double()
     return float(total), float(top)
 
 
 def _partial(x: Tensor, *, magnitudes: bool) -> Tensor:
+    """Launch the reduction kernel, and return two partial results per kernel program, (programs, 2)."""
     programs = min(triton.cdiv(len(x), TILE), _PROGRAMS)
     partial = x.new_empty(programs, 2, dtype=torch.float32)
     rounds = triton.cdiv(len(x), programs * TILE)
@@ -41,6 +42,7 @@ def _partial(x: Tensor, *, magnitudes: bool) -> Tensor:
 def _reduce(
     x: tl.tensor, partial: tl.tensor, d: int, rounds: int, MAGNITUDES: tl.constexpr, TILE: tl.constexpr
 ) -> None:
+    """Kernel: compute a partial sum and sum of squares of x; with `MAGNITUDES`, the sum and maximum of |x|."""
     program = tl.program_id(0)
     first = program.to(tl.int64) * TILE
     total = tl.zeros((TILE,), tl.float32)

@@ -1,4 +1,4 @@
-"""Reading entries and setting them to zero, in one pass over their places that reads each sector once."""
+"""A Triton kernel that gathers entries and zeroes them in one pass, reading each memory sector once."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def take(x: Tensor, places: Tensor) -> Tensor:
     """Return x[places], and set these entries to zero.
 
     Args:
-        x: (d,), written to.
-        places: (k,), int64, each below d and there once.
+        x: the vector (d,), which is modified.
+        places: distinct indices (k,) below d, int64.
     """
     values = x.new_empty(len(places))
     if len(places):
@@ -27,6 +27,7 @@ def take(x: Tensor, places: Tensor) -> Tensor:
 
 @triton.jit
 def _take(x: tl.tensor, places: tl.tensor, values: tl.tensor, k: int, TILE: tl.constexpr) -> None:
+    """Kernel: copy x at the given indices to `values`, and zero those entries of x."""
     slot = tl.program_id(0) * TILE + tl.arange(0, TILE)
     place = tl.load(places + slot, mask=slot < k, other=0)
     value = tl.load(x + place, mask=slot < k, other=0.0)
