@@ -1,4 +1,4 @@
-"""What keeps a client's update private: secure aggregation, homomorphic encryption and differential privacy."""
+"""Protection of a client's update: secure aggregation, homomorphic encryption and differential privacy."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from quorate.privacy.secure_aggregation import SecureAggregation
 
 @dataclass(frozen=True)
 class Privacy:
-    """The [privacy] of a recipe, the last link of its codec chain.
+    """The protection configured by a recipe's [privacy], which is applied after its codecs.
 
     Args:
-        settings: the recipe's.
-        protocol: of secure aggregation; None: the server reads each update.
-        randomness: returns the source of noise for a purpose; in a simulation it follows from the seed.
-        budget: the server's account of what its clients have spent; None without differential privacy.
-        own_budget: the same, of a client in a federation across machines.
+        settings: the recipe's [privacy] settings.
+        protocol: the secure aggregation protocol; None: the server reads each update.
+        randomness: a function that returns the noise source for a purpose; in a simulation it is derived from the seed.
+        budget: the server's account of its clients' privacy spending; None without differential privacy.
+        own_budget: a client's own account of its privacy spending, in a federation across machines.
     """
 
     settings: PrivacySettings

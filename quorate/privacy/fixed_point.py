@@ -1,8 +1,8 @@
-"""Fixed-point numbers: real numbers as integers whose sum over all clients does not overflow.
+"""Fixed-point encodings: real numbers as integers whose sum over all clients does not overflow.
 
-Parameters change by little, in a range that is known before (`FixedPoint`). Running statistics have the scale of the
-data, which nobody knows: `MultiplePrecision` encodes them in several words, so that any scale fits. The sums of a study
-need all digits of float64: `WideFixedPoint`.
+Parameters change little, within a range that is known in advance (`FixedPoint`). Running statistics have the unknown
+scale of the data, so `MultiplePrecision` encodes them in several words, which fits any scale. The sums of a study need
+all digits of float64: `WideFixedPoint`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _LEAST_LEVELS = 7  # on each side of 0, for one client
 
 @dataclass(frozen=True)
 class FixedPoint:
-    """An encoding of entries in [-limit, limit], of which `terms` are added.
+    """A fixed-point encoding of entries in [-limit, limit], with headroom for a sum of `terms` tensors.
 
     Args:
-        bits: 8, 16 or 32.
+        bits: the word length: 8, 16 or 32.
         limit: largest absolute value.
         terms: number of encoded tensors in a sum, times the largest weight.
 
@@ -53,11 +53,11 @@ class FixedPoint:
         return (1 << (self.bits - 1)) // self.terms - 1
 
     def encode(self, x: Tensor, weight: float = 1.0, generator: torch.Generator | None = None) -> Tensor:
-        """Return a tensor times a weight in [0, 1] as integers.
+        """Multiply a tensor by a weight in [0, 1], and encode it as integers.
 
         Args:
-            x: (d,), real.
-            generator: for stochastic rounding, which is unbiased; None: round to the nearest.
+            x: the real values, of shape (d,).
+            generator: the random generator for stochastic rounding, which is unbiased; None: round to the nearest.
 
         Raises:
             RunError: if an entry is out of range, or not finite.
@@ -77,15 +77,15 @@ class FixedPoint:
         return scaled.to(DTYPES[self.bits])
 
     def decode(self, total: Tensor) -> Tensor:
-        """Return a sum of encoded tensors as real numbers (d,), in double precision."""
+        """Decode a sum of encoded tensors to real numbers (d,), in double precision."""
         return total.double().mul_(self.limit / self.levels)
 
 
 @dataclass(frozen=True)
 class MultiplePrecision:
-    """An encoding of numbers by digits, a word of 32 bits each, of which `terms` are added.
+    """A fixed-point encoding with four 32-bit digits per value, with headroom for a sum of `terms` tensors.
 
-    Digits are summed one by one, without carries: their sum decodes to the sum of the numbers.
+    Digits are summed separately, without carries; their sums decode to the sum of the values.
 
     Args:
         terms: number of encoded tensors in a sum, times the largest weight.
@@ -94,7 +94,7 @@ class MultiplePrecision:
     terms: int
 
     words: ClassVar[int] = 4
-    """Digits of a number: two of its integer part, two of its fraction."""
+    """The number of digits per value: two for its integer part, two for its fraction."""
 
     @cached_property
     def _bits(self) -> int:
@@ -103,11 +103,11 @@ class MultiplePrecision:
 
     @cached_property
     def _units(self) -> tuple[float, ...]:
-        """What 1 stands for in each digit."""
+        """The place value of each digit, descending."""
         return tuple(2.0 ** (self._bits * place) for place in (1, 0, -1, -2))
 
     def encode(self, x: Tensor, weight: float = 1.0) -> Tensor:
-        """Return a tensor (k,) times a weight in [0, 1] as integers (words, k).
+        """Multiply a tensor (k,) by a weight in [0, 1], and encode it as integer digits (words, k).
 
         Raises:
             RunError: if an entry is out of range, or not finite.
@@ -122,7 +122,7 @@ class MultiplePrecision:
         return _split_digits(x.double() * weight, self._units)
 
     def decode(self, total: Tensor) -> Tensor:
-        """Return a sum (words, k) of encoded tensors as real numbers (k,), in double precision."""
+        """Decode a sum (words, k) of encoded tensors to real numbers (k,), in double precision."""
         found = torch.zeros(total.shape[1], dtype=torch.float64)
         for digits, unit in zip(total, self._units, strict=True):
             found += digits.double() * unit
@@ -131,7 +131,7 @@ class MultiplePrecision:
 
 @dataclass(frozen=True)
 class WideFixedPoint:
-    """An encoding of float64 numbers of nearly any scale by digits, a word of 32 bits each, of which `terms` are added.
+    """A fixed-point encoding of float64 values of nearly any scale as 32-bit digits, for sums of `terms` tensors.
 
     Numbers are rounded to multiples of `RESOLUTION`, which changes none above 4e-15. Their sum is exact, and is rounded
     to float64 once, so that it depends neither on their order nor on `terms`.
@@ -148,7 +148,7 @@ class WideFixedPoint:
 
     @cached_property
     def _units(self) -> tuple[float, ...]:
-        """What 1 stands for in each digit, descending; a digit lies in [-2^(bits - 1), 2^(bits - 1)]."""
+        """The place value of each digit, descending; a digit lies in [-2^(bits - 1), 2^(bits - 1)]."""
         bits = FixedPoint(32, 1.0, self.terms).levels.bit_length()
         count = math.ceil((math.log2(self.LIMIT / self.RESOLUTION) + 1) / bits)
         return tuple(self.RESOLUTION * 2.0 ** (bits * place) for place in reversed(range(count)))
@@ -159,7 +159,7 @@ class WideFixedPoint:
         return len(self._units)
 
     def encode(self, x: Tensor) -> Tensor:
-        """Return a tensor (k,) as integers (words, k).
+        """Encode a tensor (k,) as integer digits (words, k).
 
         Raises:
             RunError: If an entry is out of range, or not finite.
@@ -173,13 +173,13 @@ class WideFixedPoint:
         return _split_digits(x.double(), self._units)
 
     def decode(self, total: Tensor) -> Tensor:
-        """Return a sum (words, k) of encoded tensors as real numbers (k,), in double precision."""
+        """Decode a sum (words, k) of encoded tensors to real numbers (k,), in double precision."""
         parts = total.double().T * torch.tensor(self._units, dtype=torch.float64)
         return torch.tensor([math.fsum(digits) for digits in parts.tolist()], dtype=torch.float64)
 
 
 def _split_digits(rest: Tensor, units: Sequence[float]) -> Tensor:
-    """Return the digits (len(units), k) of float64 numbers (k,), given what 1 stands for in each, descending."""
+    """Split float64 values (k,) into signed digits (len(units), k), given the descending place values `units`."""
     digits = []
     for unit in units:
         digits.append((rest / unit).round_())

@@ -39,7 +39,7 @@ _LABEL = b"quorate group secret"
 
 
 def derived(secret: bytes, *purpose: str | int) -> bytes:
-    """Return 32 bytes for a purpose, from which neither the secret nor those for another purpose can be computed."""
+    """Derive a 32-byte key for a purpose by HKDF; it reveals neither the secret nor the keys for other purposes."""
     return HKDF(SHA256(), KEY_BYTES, None, f"quorate {purpose}".encode()).derive(secret)
 
 
@@ -48,7 +48,7 @@ def sealed_to_all(secret: bytes, members: Sequence[bytes]) -> bytes:
 
     Args:
         secret: 32 random bytes.
-        members: their public keys. Zeros stand in the place of an invalid one.
+        members: the members' public keys; the slot of an invalid key is filled with zeros.
     """
     sealed = []
     for index, public in enumerate(members):
@@ -60,12 +60,12 @@ def sealed_to_all(secret: bytes, members: Sequence[bytes]) -> bytes:
 
 
 def agreed_key(own: Unsealer, members: Sequence[bytes], sealed: Sequence[bytes]) -> bytes:
-    """Return the group key, the same for all honest members.
+    """Derive the group key from the members' sealed secrets, ignoring invalid ones; all honest members get the same.
 
     Args:
-        own: this member's key.
-        members: the public keys of all.
-        sealed: what each member has sent to all others: the result of `sealed_to_all`, or anything.
+        own: this member's private key.
+        members: the public keys of all members.
+        sealed: each member's message to all others: the result of `seal_to_all`, or arbitrary bytes from an attacker.
 
     Raises:
         RunError: if this member's own secret is missing, so that the messages were altered.
@@ -90,7 +90,7 @@ def public_key(group_key: bytes) -> bytes:
 
 @dataclass(frozen=True)
 class Masks:
-    """The masks of one message of a group: an auditor who is given them can recompute this message, and no other.
+    """The masks of one message of a group; an auditor who is given them can recompute this message, and no other.
 
     Args:
         streams: pairs of a key and its factor, 1 or -1.
@@ -99,7 +99,7 @@ class Masks:
     streams: tuple[tuple[bytes, int], ...]
 
     def add(self, words: Tensor) -> Tensor:
-        """Return words, integers of any length, plus the masks, modulo their range."""
+        """Return a copy of integer words of any width with the masks added, modulo their range."""
         protected = words.clone()
         for key, factor in self.streams:
             add_mask((protected,), key, factor)
@@ -111,8 +111,8 @@ class PairKeys:
     """The keys that a group shares with each other group.
 
     Args:
-        group: the group's number.
-        keys: 32 bytes each, by the other group's number.
+        group: this group's index.
+        keys: the shared keys, 32 bytes each, by the other group's index.
     """
 
     group: int
@@ -122,8 +122,8 @@ class PairKeys:
         """Return the masks of a message; they cancel in the sum over these groups.
 
         Args:
-            groups: those whose messages are added.
-            purpose: names the message; a second one with the same name would reveal the difference of the two.
+            groups: the indices of the groups whose messages are summed.
+            purpose: a unique name for the message; reusing a name would reveal the difference of the two messages.
         """
         named = (*purpose, "of groups", *sorted(groups))
         others = [other for other in groups if other != self.group]
@@ -131,10 +131,10 @@ class PairKeys:
 
 
 def pair_keys(group_key: bytes, group: int, publics: Sequence[bytes]) -> PairKeys:
-    """Return the keys that a group shares with the others.
+    """Derive by X25519 the key that a group shares with each other group.
 
     Args:
-        group: its number.
+        group: this group's index.
         publics: the public keys of all groups.
 
     Raises:
@@ -153,4 +153,5 @@ def pair_keys(group_key: bytes, group: int, publics: Sequence[bytes]) -> PairKey
 
 
 def _private(group_key: bytes) -> X25519PrivateKey:
+    """Derive a group's X25519 private key from its group key."""
     return X25519PrivateKey.from_private_bytes(derived(group_key, "key exchange"))

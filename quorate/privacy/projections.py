@@ -60,11 +60,11 @@ def sketch(words: Tensor, seed: bytes) -> Tensor:
 
 
 def inliers(sketches: Tensor, factor: float) -> list[int]:
-    """Return which sketches (n, 64) are neither much longer than the others nor far from them, ascending.
+    """Return the ascending indices of the sketches (n, 64) that are not outliers in norm or in distance.
 
     Args:
-        factor: how many times the median norm a norm may be, and how many times the median distance from the
-            coordinate-wise median a distance.
+        factor: the largest allowed ratio of a norm to the median norm, and of a distance from the coordinate-wise
+            median to the median of these distances.
     """
     values = sketches.double()
     norms = torch.linalg.vector_norm(values, dim=1)

@@ -54,28 +54,30 @@ class KeyEncryption:
         self._exponent = ec.generate_private_key(_CURVE)
 
     def encrypt(self, keys: Sequence[str]) -> tuple[Tensor, Tensor]:
-        """Return the encrypted keys in ascending order, which is random to others, and the place (n,) of each key."""
+        """Encrypt keys; return the points in ascending order, which looks random to others, and each one's key index
+        (n,).
+        """
         points = _on_all_cores(lambda key: self._exponent.exchange(ec.ECDH(), _hashed(key)), keys)
         order = sorted(range(len(points)), key=points.__getitem__)
         return _tensor([points[place] for place in order]), torch.tensor(order, dtype=torch.int64)
 
     def encrypt_again(self, points: Tensor) -> Tensor:
-        """Return what other parties have encrypted, in the same order, encrypted by this one, too.
+        """Add this party's encryption to points that other parties have encrypted, keeping their order.
 
         Raises:
-            RunError: if it holds anything else than points of the curve.
+            RunError: if a row is not a point on the curve.
         """
         try:
             rows = _rows(points)
             return _tensor(_on_all_cores(lambda each: self._exponent.exchange(ec.ECDH(), _point(each)), rows))
         except ValueError as error:
             raise RunError(
-                "another party has sent something else than encrypted keys", "start all parties with the same version"
+                "another party has sent data that are not encrypted keys", "start all parties with the same version"
             ) from error
 
 
 def _on_all_cores(function: Callable[[T], bytes], rows: Sequence[T]) -> list[bytes]:
-    """Return the function of each row; `cryptography` lets other threads go on while it multiplies."""
+    """Apply a function to each row in a thread pool; `cryptography` releases the GIL while it multiplies."""
     chunks = [rows[first : first + _CHUNK] for first in range(0, len(rows), _CHUNK)]
     if len(chunks) < 2:
         return [function(row) for row in rows]
@@ -90,18 +92,18 @@ def common_points(lists: Sequence[Tensor]) -> Tensor:
 
 
 def contained(points: Tensor, common: Tensor) -> Tensor:
-    """Return which points of a list are among the common ones, (n,), bool."""
+    """Return a boolean mask (n,) of the points that are among the common points."""
     held = set(_rows(common))
     return torch.tensor([each in held for each in _rows(points)], dtype=torch.bool)
 
 
 def sorted_points(points: Tensor) -> Tensor:
-    """Return a list in ascending order, which hides the order that its owner knows."""
+    """Sort points in ascending order, which hides the order that their owner knows."""
     return _tensor(sorted(_rows(points)))
 
 
 def _hashed(key: str) -> ec.EllipticCurvePublicKey:
-    """Return the first point of the curve among the hashes of a key with a counter; every second one is a point."""
+    """Hash a key to a point on the curve, incrementing a counter until the hash is valid (about half are)."""
     content, counter = key.encode(), 0
     while True:
         try:
@@ -111,6 +113,7 @@ def _hashed(key: str) -> ec.EllipticCurvePublicKey:
 
 
 def _point(x: bytes) -> ec.EllipticCurvePublicKey:
+    """Return the curve point with this x-coordinate and an even y; raise `ValueError` if there is none."""
     return ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, _EVEN + x)
 
 

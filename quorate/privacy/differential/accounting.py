@@ -30,9 +30,10 @@ class Release(NamedTuple):
 
     Args:
         noise_multiplier: standard deviation of the noise, in multiples of the clipping norm.
-        sampling: how it was decided who contributes. "none": the client did; "poisson": each one by itself, with the
-            probability `drawn / among`; "fixed": `drawn` of `among` clients, every subset being equally likely.
-        drawn: number of clients, expected or exact.
+        sampling: how the contributors were chosen. "none": no sampling, the client contributed; "poisson": each client
+            independently, with probability `drawn / among`; "fixed": `drawn` of `among` clients, every subset being
+            equally likely.
+        drawn: number of sampled clients, expected or exact.
         among: number of clients that could be drawn.
     """
 
@@ -50,7 +51,7 @@ _ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 64)  # of Renyi divergences; in
 
 
 def normalized(releases: Mapping[Release, float]) -> dict[Release, float]:
-    """Return the same privacy loss with all releases without sampling as a number, maybe fractional, of `Release(1)`.
+    """Merge all releases without sampling into one count, maybe fractional, of `Release(1)` with equal privacy loss.
 
     Gaussian mechanisms compose exactly: the inverse squares of their noise multipliers add up.
     """
@@ -65,12 +66,12 @@ def normalized(releases: Mapping[Release, float]) -> dict[Release, float]:
 
 
 def epsilon(releases: Mapping[Release, float], delta: float) -> float:
-    """Return the epsilon of releases together, by their number; inf if one of them had no noise.
+    """Return the total epsilon of releases, given as a count for each `Release`; inf if one of them had no noise.
 
     If cohorts of fixed size are among them, all releases are accounted for data sets in which a client is replaced.
 
     Args:
-        delta: of (epsilon, delta)-differential privacy.
+        delta: the delta of (epsilon, delta)-differential privacy.
 
     Raises:
         RecipeError: if `dp-accounting` is not installed.
@@ -83,6 +84,7 @@ def epsilon(releases: Mapping[Release, float], delta: float) -> float:
 
 @lru_cache(maxsize=1024)
 def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
+    """Compute the epsilon of normalized releases: exactly if unsampled, by PLD if Poisson, by RDP for fixed cohorts."""
     accounting = import_accounting()
     relations = accounting.NeighboringRelation
     fixed = {release: count for release, count in used if release.sampling == "fixed"}
@@ -105,7 +107,7 @@ def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
 
 
 def _by_pld(releases: Mapping[Release, float], delta: float, relation: Any) -> float:
-    """Return what `dp_accounting.pld.PLDAccountant` does; the distribution of a single release is computed once."""
+    """Compute epsilon as `dp_accounting.pld.PLDAccountant` does, but with each release's distribution cached."""
     composed, single = None, [Release(n**-0.5) if each == _PLAIN else each for each, n in releases.items()]
     if any(each.noise_multiplier < _NO_NOISE for each in single):  # distributions overflow: ignore the sampling
         precision = sum(count / release.noise_multiplier**2 for release, count in releases.items())
@@ -151,10 +153,10 @@ def import_accounting() -> Any:
 
 
 def largest_epsilon(spent: Mapping[str, Mapping[Release, float]], delta: float) -> tuple[float, str]:
-    """Return the largest epsilon of several clients, and the name of its client; (0, "") without clients.
+    """Return the largest epsilon among several clients, and that client's name; (0, "") without clients.
 
-    A client is skipped only if it can't exceed the largest epsilon found so far: it has a part of another client's
-    releases, or a quick upper bound is below that epsilon.
+    A client is skipped only if it can't exceed the largest epsilon found so far: its releases are a subset of another
+    client's, or a quick upper bound is below that epsilon.
 
     Args:
         spent: the releases of each client, normalized.
@@ -205,13 +207,14 @@ def _renyi_divergences(release: Release) -> Any:
 def possible_repetitions(
     spent: Mapping[Release, float], releases: Mapping[Release, float], most: int, delta: float, limit: float
 ) -> int:
-    """Return how often releases can be repeated, `most` times at most, before epsilon exceeds a limit.
+    """Return how many more times releases can be repeated, up to `most`, before epsilon exceeds a limit.
 
     Args:
-        spent: releases before.
+        spent: the releases made so far.
     """
 
     def fits(times: int) -> bool:
+        """Return whether epsilon stays within the limit after `times` repetitions."""
         return epsilon(total(spent, releases, times), delta) <= limit
 
     low, high = 0, min(4, most)  # `low` fits, unless it is 0
@@ -226,7 +229,7 @@ def possible_repetitions(
 
 
 def total(spent: Mapping[Release, float], more: Mapping[Release, float], times: int = 1) -> dict[Release, float]:
-    """Return the sum of releases, normalized."""
+    """Return the normalized counts of the `spent` releases plus `times` repetitions of `more`."""
     found = normalized(spent)
     for release, count in normalized(more).items():
         found[release] = found.get(release, 0) + times * count
@@ -234,14 +237,15 @@ def total(spent: Mapping[Release, float], more: Mapping[Release, float], times: 
 
 
 def noise_for(target: float, release: Release, times: int, delta: float) -> float:
-    """Return the smallest noise multiplier, to 1 %, with which repeated releases have a certain epsilon, or less.
+    """Return the smallest noise multiplier, to 1 %, that keeps `times` repeated releases within a target epsilon.
 
     Args:
-        target: epsilon.
-        release: its own noise multiplier is ignored.
+        target: the largest acceptable epsilon.
+        release: the release that is repeated; its own noise multiplier is ignored.
     """
 
     def fits(noise: float) -> bool:
+        """Return whether a noise multiplier keeps epsilon within the target."""
         return epsilon({release._replace(noise_multiplier=noise): times}, delta) <= target
 
     high = 1.0

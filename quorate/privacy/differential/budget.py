@@ -16,16 +16,17 @@ class BudgetSpent(RunError):
 
 @dataclass
 class Budget:
-    """What a run may still spend.
+    """A run's privacy budget: it charges clients in the ledger, and enforces `max_epsilon`.
 
     Args:
-        ledger: open, and maybe with the charges of earlier runs.
-        run: its name in the ledger.
-        clients: names of the run's clients, in the order of their numbers.
-        rounds: of the run.
-        delta: of (epsilon, delta)-differential privacy.
-        max_epsilon: None: no limit.
-        repeatable: a resumed run draws the same noise again, as a simulation does, so that equal charges are one.
+        ledger: the open ledger, which may hold the charges of earlier runs.
+        run: the run's name in the ledger.
+        clients: names of the run's clients, in the order of their indices.
+        rounds: the number of rounds of the run.
+        delta: the delta of (epsilon, delta)-differential privacy.
+        max_epsilon: the limit of each client's epsilon; None: no limit.
+        repeatable: whether a resumed run draws the same noise again, as a simulation does, so that equal charges count
+            once.
     """
 
     ledger: Ledger
@@ -36,9 +37,9 @@ class Budget:
     max_epsilon: float | None = None
     repeatable: bool = True
     refused: BudgetSpent | None = field(default=None, init=False)
-    """Why the last charge that exceeded the limit was refused; None: none was."""
+    """The error of the last charge that was refused for exceeding the limit; None if there was none."""
     _possible: dict[Unit, dict[Release, float]] = field(default_factory=dict)
-    """Releases of which it is known that their epsilon is within the limit."""
+    """For each unit, release counts whose epsilon is known to be within the limit."""
 
     def __post_init__(self) -> None:
         self.ledger.begin(self.run, self.clients)
@@ -52,7 +53,7 @@ class Budget:
         """Charge clients before their data are used; see `Ledger.charge`.
 
         Args:
-            draw: distinguishes charges of a round.
+            draw: an index that distinguishes several charges in one round.
 
         Raises:
             BudgetSpent: if a client's epsilon would exceed the limit; then nobody is charged.
@@ -77,7 +78,9 @@ class Budget:
         self.ledger.charge(self.run, round, draw, charges, check)
 
     def _check(self, round: int, unit: Unit, before: Mapping[str, Mapping[Release, float]]) -> None:
-        """Refuse what clients have spent now, compared with before, if it exceeds the limit."""
+        """Raise `BudgetSpent` if a new charge takes a client above `max_epsilon`; otherwise cache how much more
+        fits.
+        """
         assert self.max_epsilon is not None
         possible = self._possible.get(unit, {})
         after = {client: self.ledger.spent(client, unit) for client in before}
@@ -95,7 +98,8 @@ class Budget:
             self.refused = BudgetSpent(
                 f"client `{client}` has spent epsilon = {spent:.3g} of `max_epsilon` = {self.max_epsilon:g}{what}, and"
                 f" round {round + 1} would take it to {epsilon:.3g}",
-                "raise `max_epsilon` in [privacy]; or begin anew with a larger `noise_multiplier`, or fewer rounds",
+                "raise `max_epsilon` in [privacy]; or start a new run with a larger `noise_multiplier`, or fewer"
+                " rounds",
             )
             raise self.refused
         step = {release: count - before[client].get(release, 0) for release, count in after[client].items()}

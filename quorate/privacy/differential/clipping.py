@@ -1,4 +1,4 @@
-"""Clipping: a client's update is shortened to a largest norm, which may follow a quantile of the norms.
+"""Clipping: a client's update is scaled down to a maximum norm, which may track a quantile of the norms.
 
 Source: McMahan, Ramage, Talwar and Zhang, "Learning differentially private recurrent language models", ICLR 2018,
 section 2 (flat clipping); Andrew, Thakkar, McMahan and Ramaswamy, "Differentially private learning with adaptive
@@ -27,21 +27,22 @@ def joint_norm(updates: Iterable[Tensor]) -> float:
 
 
 def clip_factor(norm: float, clip_norm: float) -> float:
-    """Return the factor, 1 at most, by which an update of a norm is shortened to `clip_norm`."""
+    """Return the factor, at most 1, that scales an update with the given norm down to `clip_norm`."""
     return 1.0 if norm <= clip_norm else clip_norm / norm * _ROUNDING
 
 
 @dataclass(frozen=True)
 class AdaptiveClipping:
-    """Moves the clipping norm towards a quantile of the norms, by a noisy count of the updates that it leaves whole.
+    """Moves the clipping norm towards a quantile of the norms, using a noisy count of the updates that were not
+    clipped.
 
-    The count is private too. It costs a part of the noise: the sum of the updates gets `sum_multiplier`, a little more
-    than `noise_multiplier`, and both together cost as much as the sum alone with `noise_multiplier`.
+    The count is private too, and uses a part of the privacy budget: the sum of the updates gets `sum_multiplier`, a
+    little more than `noise_multiplier`, and both together cost as much as the sum alone with `noise_multiplier`.
 
     Args:
-        quantile: gamma, of the norms; 0.5 for the median.
-        noise_multiplier: z, of the round.
-        clients: expected number of clients of a round, which must not depend on the data.
+        quantile: the target quantile gamma of the norms; 0.5 for the median.
+        noise_multiplier: the overall noise multiplier z of a round.
+        clients: expected number of clients per round, which must not depend on the data.
     """
 
     quantile: float
@@ -64,8 +65,8 @@ class AdaptiveClipping:
         """Return the clipping norm of the next round.
 
         Args:
-            clip_norm: of this round.
-            whole: number of updates that were not longer than it.
+            clip_norm: the clipping norm of this round.
+            whole: number of updates whose norm did not exceed it.
             received: number of updates. Each counts 1/2 or -1/2, so that one client changes the sum by 1/2 only.
         """
         count = whole - received / 2 + self.count_deviation * float(normal(1, random)[0])

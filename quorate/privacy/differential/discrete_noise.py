@@ -1,4 +1,4 @@
-"""Discrete Gaussian noise on integers: each client adds a part, so that only the sum is protected, as much as needed.
+"""Distributed discrete Gaussian noise: each client adds a part, so that the sum has just as much noise as needed.
 
 Secure aggregation adds up integers modulo a power of 2. A client adds its part of the noise before its update is
 masked, so that nobody, not even the server, ever reads a sum without noise. The sum of k independent discrete Gaussians
@@ -28,7 +28,7 @@ _PIECE = 1 << 20
 
 
 def discrete_gaussian(count: int, deviation: float, random: Randomness) -> NDArray[np.int64]:
-    """Return integers k with probabilities in proportion to exp(-k^2 / (2 deviation^2)).
+    """Sample `count` integers k from the discrete Gaussian, with probability proportional to exp(-k^2 / (2 sd^2)).
 
     By rejection from the discrete Laplace distribution. The paper's sampler uses exact fractions; this one uses numbers
     of 53 random bits, so that probabilities differ by a relative error of about 2^-50, and none exceeds 36 deviations.
@@ -51,13 +51,13 @@ def part_deviation(noise_multiplier: float, clip_norm: float, units: float, d: i
 
     Args:
         noise_multiplier: standard deviation of the noise of a sum, in multiples of a client's largest norm.
-        clip_norm: of an update, before it is multiplied by `units` and rounded.
-        units: integers per 1.0.
-        d: entries of an update. Rounding them adds sqrt(d) / 2 to its norm at most, which is accounted for.
+        clip_norm: the maximum norm of an update, before it is multiplied by `units` and rounded.
+        units: the fixed-point scale, i.e. integer units per 1.0.
+        d: number of entries of an update. Rounding them adds at most sqrt(d) / 2 to its norm, which is accounted for.
         clients: minimum number of clients in a sum: their noise alone suffices, whoever else drops out.
 
     Raises:
-        RecipeError: if it would be so small that the sum is no discrete Gaussian.
+        RecipeError: if it would be so small that the sum is not a discrete Gaussian.
     """
     deviation = noise_multiplier * (clip_norm * units + math.sqrt(d) / 2) / math.sqrt(clients)
     if 0 < deviation < _LEAST:
@@ -70,11 +70,11 @@ def part_deviation(noise_multiplier: float, clip_norm: float, units: float, d: i
 
 
 def noise_terms(noise_multiplier: float, terms: int, clients: int) -> int:
-    """Return how many more updates a sum must have room for, so that its noise does not make it overflow.
+    """Return the headroom that a secure sum needs so that its noise does not overflow, counted in extra updates.
 
     Args:
         terms: number of updates in the sum.
-        clients: see `part_deviation`.
+        clients: minimum number of clients in a sum; see `part_deviation`.
     """
     return math.ceil(_TAIL * noise_multiplier * math.sqrt(terms / clients))
 
@@ -83,7 +83,7 @@ def add_discrete_gaussian(words: Tensor, deviation: float, random: Randomness) -
     """Add independent discrete Gaussian noise to integers, in place; they wrap around at their word length.
 
     Args:
-        words: contiguous, of int8, int16, int32 or int64.
+        words: a contiguous tensor of int8, int16, int32 or int64.
         deviation: standard deviation of the noise, in units; 0: the words stay as they are.
     """
     if deviation == 0:

@@ -1,4 +1,4 @@
-"""DP-SGD: every example's gradient is clipped by itself, and noise is added to their sum.
+"""DP-SGD: every example's gradient is clipped individually, and noise is added to their sum.
 
 This protects each example of a client, while noise on updates protects the client as a whole. The accountant assumes
 that examples are drawn by Poisson sampling, so `poisson_batches` draws them so, instead of shuffling them.
@@ -36,14 +36,14 @@ from quorate.training.gradient import Batch, Gradient, Objective, TaskError, des
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
 _ACTIVATIONS = 1 << 30  # bytes that the backward pass of some examples needs
 _bytes = WeakKeyDictionary[Objective, int]()
-"""The bytes that it needs for one example, by model; they are measured once."""
+"""The bytes that one example's backward pass needs, by model; measured once."""
 
 
 def check_model(model: nn.Module) -> None:
-    """Refuse a model whose output for one example depends on the others of its batch.
+    """Reject a model that DP-SGD can't train: one with batch normalisation, or an embedding with `max_norm`.
 
     Raises:
-        RecipeError: with a layer that can replace the first such one.
+        RecipeError: for the first such layer, with a hint on how to replace it.
     """
     for name, module in model.named_modules():
         if isinstance(module, nn.modules.batchnorm._BatchNorm):
@@ -68,10 +68,10 @@ def take_examples(data: Data, indices: Tensor, rand: Rand, stream: Sequence[str 
     A `collate_fn` receives one example at a time: padding or mixup would let one example change all others.
 
     Args:
-        indices: (b,), positions in the data.
+        indices: the examples' positions (b,) in the data.
 
     Raises:
-        RecipeError: if one example becomes several samples, each of which would be clipped by itself.
+        RecipeError: if one example becomes several samples, each of which would be clipped separately.
     """
     if data.in_memory:
         return [data.take(indices, rand, stream)]
@@ -112,10 +112,10 @@ def _concatenate(values: Sequence[Any]) -> Any:
 
 
 def poisson_batches(shard: Tensor, steps: int, batch: int, random: Randomness) -> list[Tensor]:
-    """Draw batches: each example is in each of them with probability `batch / n`, independently; some may be empty.
+    """Draw `steps` batches by Poisson sampling: each example has probability `batch / n`; some may be empty.
 
     Args:
-        shard: (n,), positions of the examples.
+        shard: the positions (n,) of the examples.
         batch: expected number of examples of a batch.
     """
     n = len(shard)
@@ -127,7 +127,7 @@ class PrivateGradient:
     """The gradient of DP-SGD, as a function from parameters (d,) and a batch to (loss, gradient (d,)).
 
     Args:
-        gradient: of the task: its model, loss and data.
+        gradient: the task's gradient function, which holds its model, loss and data.
         clip_norm: largest norm of the gradient of an example.
         noise_multiplier: standard deviation of the noise, in multiples of `clip_norm`.
         batch: expected number of examples, by which the sum is divided: the actual number would reveal something.
@@ -142,11 +142,11 @@ class PrivateGradient:
 
     @staticmethod
     def marked(batches: Sequence[Tensor]) -> list[Tensor]:
-        """Return batches with one more position in front, so that no empty one is left out: it needs noise, too."""
+        """Prepend a dummy index to each batch, so that an empty batch is not skipped: it needs noise, too."""
         return [torch.cat([torch.zeros(1, dtype=batch.dtype), batch]) for batch in batches]
 
     def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss of a marked batch, without noise, and its private gradient.
+        """Return a batch's mean loss, without noise, and its private gradient; its first index is a dummy and ignored.
 
         Raises:
             TaskError: if the model can't be vectorised, or its loss is not finite.
@@ -155,7 +155,7 @@ class PrivateGradient:
         return self._of_groups(parameters, groups)
 
     def of_examples(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[float, Tensor]:
-        """Return loss and gradient of examples.
+        """Return the mean loss and the clipped, noisy gradient of examples that are given as tensors.
 
         Args:
             x: inputs (b, ...): a tensor, or several in a tuple or mapping.
@@ -164,7 +164,7 @@ class PrivateGradient:
         return self._of_groups(parameters, [(x, y)])
 
     def _of_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
-        """Return loss and gradient of the examples of one step, which are given in several batches."""
+        """Return the mean loss and the clipped, noisy gradient of one step's examples, given as several batches."""
         total, losses, given = torch.zeros_like(parameters), 0.0, parameters.clone()
         objective, count = self.gradient.objective, 0.0
         if objective.no_peek is not None:
@@ -199,7 +199,7 @@ class PrivateGradient:
         return losses / count if count else 0.0, total
 
     def _bytes_of_one(self, parameters: Tensor, x: Any, y: Tensor) -> int:
-        """Return the memory that the backward pass of one example needs; of a language model, it may be 100 MB."""
+        """Return the bytes that one example's backward pass needs; for a language model, it may be 100 MB."""
         objective = self.gradient.objective
         if objective not in _bytes:
             given = {name: each.clone() for name, each in objective.named_buffers()}
@@ -208,6 +208,7 @@ class PrivateGradient:
             held = dict[int, int]()
 
             def note(tensor: Tensor) -> Tensor:
+                """Autograd pack hook: record the size of a saved tensor's storage."""
                 held[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
                 return tensor
 
@@ -218,7 +219,7 @@ class PrivateGradient:
         return _bytes[objective]
 
     def _per_example(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the gradients (b, d) of examples, and (b, 3) of `ExampleLoss.summarize`."""
+        """Return the per-example gradients (b, d), and each example's `ExampleLoss.summarize` values (b, 3)."""
         objective, layout = self.gradient.objective, self.gradient.layout
         if not objective.training:
             objective.resume_training()
@@ -229,6 +230,7 @@ class PrivateGradient:
         unused = labels - int(counted) if objective.loss is own_loss and counted is not None else 0
 
         def one(flat: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
+            """Return one example's loss at the given flat parameters, and its summary."""
             observer = ExampleLoss(unused, labels)
             value = functional_call(loss, layout.views(flat), (_part(x, None), y.unsqueeze(0), observer))
             return value, observer.summarize(value)
@@ -258,7 +260,7 @@ class PrivateGradient:
 
 
 def _part(x: Any, places: slice | int | None) -> Any:
-    """Index all tensors of an input; None adds a first dimension of size 1."""
+    """Index all tensors of a nested input; None adds a leading dimension of size 1."""
     if isinstance(x, Tensor):
         return x[places]
     if isinstance(x, dict):

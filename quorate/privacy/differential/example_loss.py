@@ -23,11 +23,11 @@ from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, zero_of
 
 
 class ExampleLoss(CallMode):
-    """An observer of the forward pass of one example. It branches on no value, so that `torch.vmap` can take it.
+    """An observer of one example's forward pass in DP-SGD; it never branches on values, so `torch.vmap` can run it.
 
     Args:
-        unused: number of last labels that are always ignored: 1 where a model shifts its labels and pads them.
-        labels: number of labels of the example, to which this applies.
+        unused: number of trailing labels that are always ignored: 1 if a model shifts its labels and pads them.
+        labels: the example's number of labels; `unused` applies only to targets of that size.
     """
 
     def __init__(self, unused: int = 0, labels: int = 0) -> None:
@@ -36,7 +36,7 @@ class ExampleLoss(CallMode):
         self._weights, self._limits = list[Tensor](), list[Tensor]()
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
-        """Replace the normaliser of a cross-entropy, and let a mean over nothing be 0."""
+        """Run a torch call, giving a cross-entropy a data-independent normaliser and making an empty mean 0."""
         if function in OF_CLASSES:
             options = dict(zip(argument_names(function), args, strict=False)) | dict(named)
             if reduction_of(options) == "mean" and not options["target"].is_floating_point():
@@ -49,6 +49,9 @@ class ExampleLoss(CallMode):
         return function(*args, **named)
 
     def _compute_cross_entropy(self, function: Callable[..., Tensor], options: dict[str, Any]) -> Tensor:
+        """Compute one example's cross-entropy with a data-independent normaliser; record its weight and clip
+        fraction.
+        """
         target, weight = options["target"], options.get("weight")
         total = function(**options | {"size_average": None, "reduce": None, "reduction": "sum"})
         kept = target != options.get("ignore_index", IGNORED)
@@ -68,7 +71,9 @@ class ExampleLoss(CallMode):
         return loss
 
     def summarize(self, loss: Tensor) -> Tensor:
-        """Return (3,): the loss, how much it counts in the recorded mean, and the share of `clip_norm`, in [0, 1]."""
+        """Return (3,): the loss, its weight in the recorded mean, and the example's fraction of `clip_norm`, in [0,
+        1].
+        """
         if not self._weights:
             return torch.stack([loss.detach(), loss.new_ones(()), loss.new_ones(())])
         weight = torch.stack([each.to(loss.dtype) for each in self._weights]).mean()

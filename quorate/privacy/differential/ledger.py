@@ -1,21 +1,21 @@
 """The privacy ledger: what each client has spent, over all rounds and runs, in a file of JSON lines.
 
-A charge is on the disk before the data that it pays for are used: a run that is killed has counted too much, never too
-little. Lines are only added. The file names clients, rounds and noise, and nothing of their data.
+A charge is written to disk before the data that it pays for are used, so a run that is killed has counted too much,
+never too little. Lines are only appended. The file names clients, rounds and noise, and nothing of their data.
 
 Keys:
-    privacy_ledger: in the first line: 1, the format.
+    privacy_ledger: the format version, 1, in the first line.
     run: name of a run.
-    clients: names of the clients: of the run in its first line, then of those that are charged; all if they are
+    clients: client names: in a run's first line, all its clients; later, those that are charged, or all if the key is
         missing.
-    round: from 0.
-    draw: number of the selection of clients, of which a round may need several.
-    unit: what the noise protects: "client" or "example".
+    round: the round, from 0.
+    draw: index of the selection of clients; a round may need several.
+    unit: the unit that the noise protects: "client" or "example".
     noise_multiplier: standard deviation of the noise, in multiples of the clipping norm.
-    sampling, drawn, among: how it was decided who contributes, if at random: `drawn` of `among` clients.
-    tree: number of rounds of the training, if the noise is correlated over them.
-    times: number of such uses; 1 if it is missing.
-    copy: tells equal charges of one selection apart; the first one has none.
+    sampling, drawn, among: how the contributors were chosen, if at random: `drawn` of `among` clients.
+    tree: number of rounds of the training run, if the noise is correlated over them.
+    times: number of such uses; 1 if the key is missing.
+    copy: an index that distinguishes equal charges of one selection; the first has none.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from quorate.privacy.differential.accounting import Release, Sampling, normalize
 from quorate.privacy.differential.tree_noise import sensitivity
 
 Unit = Literal["client", "example"]
-"""What is protected: everything that a client holds, or each of its examples."""
+"""The unit of privacy: everything that a client holds, or each of its examples."""
 
 _FORMAT = 1
 
@@ -43,11 +43,12 @@ class Charge(NamedTuple):
     """The use of clients' data in one round.
 
     Args:
-        release: the noisy sum that it is used for.
-        clients: names of those that are charged; None: all of the run, as any of them may have been drawn.
+        release: the noisy sum that the data are used for.
+        clients: names of the clients that are charged; None: all clients of the run, as any of them may have been
+            drawn.
         times: number of such releases; only with `clients`.
-        tree: number of rounds of the training, if the noise is correlated by `tree_noise.py`; else 0.
-        unit: what the noise protects.
+        tree: number of rounds of the training run, if the noise is correlated by `tree_noise.py`; else 0.
+        unit: the unit that the noise protects.
     """
 
     release: Release
@@ -58,10 +59,10 @@ class Charge(NamedTuple):
 
 
 class Ledger:
-    """An open ledger; only one process can have it open.
+    """An open privacy ledger; only one process can have it open at a time.
 
     Args:
-        path: of the file, which is created if it does not exist.
+        path: path of the file, which is created if it does not exist.
 
     Raises:
         DataError: if it is damaged, or open in another process.
@@ -104,7 +105,7 @@ class Ledger:
         return len(self._accounts.texts)
 
     def begin(self, run: str, clients: Sequence[str]) -> None:
-        """Name the clients of a run; a resumed run keeps its name."""
+        """Register the clients of a run; a resumed run keeps its name."""
         if self._accounts.clients.get(run) != tuple(clients):
             self._write([{"run": run, "clients": list(clients)}])
 
@@ -117,10 +118,11 @@ class Ledger:
         paid for.
 
         Args:
-            run: its name, which `begin` has registered.
-            round: counted from 0.
-            draw: number of the selection of clients, of which a round may need several.
-            check: called when `spent` contains the charges, but the file doesn't; if it raises, they are taken back.
+            run: the run's name, which `begin` has registered.
+            round: the round, counted from 0.
+            draw: index of the selection of clients; a round may need several.
+            check: a callback that runs after the charges are counted in memory but before they are written; if it
+                raises, they are rolled back.
         """
         place, lines, seen = {"run": run, "round": round, "draw": draw}, list[dict[str, Any]](), Counter[Charge]()
         for charge in charges:
@@ -137,7 +139,7 @@ class Ledger:
         return self._accounts.last_rounds.get((run, "client"))
 
     def selections(self, run: str, round: int) -> list[Release]:
-        """Return the selections of clients that all clients of a run are charged for in a round."""
+        """Return the sampled releases of a round that all clients of a run are charged for."""
         return list(self._accounts.shared.get((run, "client"), {}).get(round, ()))
 
     def tree_rounds(self, run: str, client: str, noise_multiplier: float) -> list[int]:
@@ -145,10 +147,11 @@ class Ledger:
         return list(self._accounts.trees.get((client, "client"), {}).get((run, noise_multiplier), ()))
 
     def representatives(self, clients: Iterable[str], unit: Unit = "client") -> list[str]:
-        """Return some of the clients, such that every other one has spent exactly what one of these has."""
+        """Return a subset of the clients that covers every distinct spending history among them."""
         return self._accounts.representatives(clients, unit)
 
     def _write(self, lines: Sequence[Mapping[str, Any]], check: Callable[[], None] = lambda: None) -> None:
+        """Append the lines that are new and sync them to disk; roll back if `check` or the write fails."""
         new = [text for text in map(to_json, lines) if text not in self._accounts.texts]
         if not new:
             return
@@ -169,7 +172,7 @@ class Ledger:
             raise
 
     def _read(self) -> None:
-        """Read all lines, and remove a last one that is incomplete: what it was to pay for has not been used."""
+        """Load all lines, and truncate an incomplete last one: the data that it was to pay for have not been used."""
         self._file.seek(0)
         content = self._file.read()
         complete = content.rfind(b"\n") + 1
@@ -187,7 +190,7 @@ class Ledger:
 
 
 class _Accounts:
-    """The content of a ledger."""
+    """The in-memory content of a privacy ledger."""
 
     def __init__(self) -> None:
         self.texts: set[str] = set()
@@ -208,7 +211,7 @@ class _Accounts:
         self._sums: dict[tuple[str, Unit], dict[Release, float]] = {}
 
     def add(self, text: str) -> None:
-        """Add a line."""
+        """Parse a ledger line and apply it to the accounts, unless it is already known."""
         if text in self.texts:
             return
         line = json.loads(text)
@@ -225,6 +228,7 @@ class _Accounts:
         self.texts.add(text)
 
     def _charge(self, run: str, round: int, charge: Charge) -> None:
+        """Record a charge as shared by all clients of the run, as tree noise, or as individual clients' releases."""
         key = run, charge.unit
         if charge.clients is None:
             self.shared.setdefault(key, {}).setdefault(round, []).append(charge.release)
@@ -244,6 +248,7 @@ class _Accounts:
                 own[charge.release] = own.get(charge.release, 0) + charge.times
 
     def spent(self, client: str, unit: Unit) -> dict[Release, float]:
+        """Return a client's normalized releases: its own, those with tree noise, and those shared in its runs."""
         found = normalized(self._own.get((client, unit), {}))
         for (run, noise), taken_part in self.trees.get((client, unit), {}).items():
             _add(found, {Release(noise / sensitivity(taken_part, self._tree_sizes[run])): 1})
@@ -252,6 +257,7 @@ class _Accounts:
         return found
 
     def representatives(self, clients: Iterable[str], unit: Unit) -> list[str]:
+        """Return each client that has charges of its own, and one client for each set of runs among the others."""
         alone, alike = list[str](), dict[tuple[str, ...], str]()
         for client in clients:
             if (client, unit) in self._own or (client, unit) in self.trees:
@@ -273,7 +279,7 @@ class _Accounts:
 
 
 def _merged(releases: Sequence[Release]) -> Release:
-    """Return one release for several selections of clients for the same sum: probabilities add up."""
+    """Merge several client selections for the same sum into one release, whose sampling probabilities add up."""
     first = releases[0]
     if len(releases) == 1:
         return first
@@ -284,12 +290,13 @@ def _merged(releases: Sequence[Release]) -> Release:
 
 
 def _add(total: dict[Release, float], more: Mapping[Release, float]) -> None:
+    """Add the normalized counts of `more` releases to `total`, in place."""
     for release, count in normalized(more).items():
         total[release] = total.get(release, 0) + count
 
 
 def _to_line(charge: Charge) -> dict[str, Any]:
-    """Return a charge for the file, without what has its default."""
+    """Convert a charge to a ledger line, omitting fields that have their default."""
     line: dict[str, Any] = {"unit": charge.unit, "noise_multiplier": charge.release.noise_multiplier}
     if charge.release.sampling != "none":
         line |= {name: getattr(charge.release, name) for name in ("sampling", "drawn", "among")}
@@ -298,6 +305,7 @@ def _to_line(charge: Charge) -> dict[str, Any]:
 
 
 def _from_line(line: Mapping[str, Any]) -> Charge:
+    """Parse and validate a ledger line as a `Charge`; raise `ValueError` for invalid values."""
     release = Release(
         float(line["noise_multiplier"]), line.get("sampling", "none"), line.get("drawn", 1), line.get("among", 1)
     )

@@ -24,7 +24,7 @@ _PIECE = 1 << 20  # entries, to bound the memory
 
 
 def grid(deviation: float) -> float:
-    """Return the power of 2 to whose multiples values and noise of a standard deviation are rounded."""
+    """Return the grid spacing, a power of 2, to which values and noise with this standard deviation are rounded."""
     return 2.0 ** (math.floor(math.log2(deviation)) - _GRID_BITS)
 
 

@@ -1,7 +1,7 @@
-"""Sources of random bytes for noise: the operating system's generator, or the stream of a key.
+"""Sources of random bytes for noise: the operating system's generator, or a stream derived from a key.
 
-Noise protects a client only as long as nobody can predict it. `os.urandom` is the source wherever there is somebody to
-protect. In a simulation a key that follows from the seed replaces it, so that one seed gives one result.
+Noise protects a client only as long as nobody can predict it, so `os.urandom` is the source wherever real data are
+protected. In a simulation, a key derived from the seed replaces it, so that one seed gives one result.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 Randomness = Callable[[int], bytes]
-"""Returns so many random bytes."""
+"""A function that returns the requested number of random bytes."""
 
 _BLOCK = 1 << 14  # bytes
 _UNIT = 2.0**-53
 
 
 def system_randomness(*names: str | int) -> Randomness:
-    """Return the operating system's generator, whatever it is for."""
+    """Return the operating system's random generator; the purpose names are ignored."""
     return os.urandom
 
 
 def stream_of(key: bytes, *names: str | int) -> Randomness:
-    """Return the stream of a key for a purpose, by SHAKE-256 with a counter; the names separate streams.
+    """Return a deterministic stream of random bytes from a key, by SHAKE-256; different names give separate streams.
 
     Args:
         key: 32 random bytes; anyone who knows them can compute the noise, and subtract it.
@@ -37,6 +37,7 @@ def stream_of(key: bytes, *names: str | int) -> Randomness:
     number, rest = 0, b""
 
     def read(count: int) -> bytes:
+        """Return the next `count` bytes of the stream."""
         nonlocal number, rest
         parts, missing = [rest], count - len(rest)
         while missing > 0:
@@ -50,7 +51,7 @@ def stream_of(key: bytes, *names: str | int) -> Randomness:
 
 
 def shuffled(values: Tensor, random: Randomness) -> Tensor:
-    """Return the entries of a tensor in an order that only those can know who know the random bytes."""
+    """Return a tensor's entries in a random order that is determined by the given source of random bytes."""
     keys = np.frombuffer(random(8 * values.numel()), dtype="<u8")
     return values.reshape(-1)[torch.from_numpy(keys.argsort(kind="stable"))].view_as(values)
 

@@ -22,7 +22,7 @@ from quorate.privacy.differential.randomness import stream_of
 
 
 def nodes(rounds: int) -> list[tuple[int, int]]:
-    """Return the nodes [start, stop) whose sums add up to that of the first rounds, one for each bit of the number."""
+    """Return the tree nodes [start, stop) that together cover the first `rounds` rounds, one for each set bit."""
     found, start = [], 0
     for bit in reversed(range(rounds.bit_length())):
         if rounds >> bit & 1:
@@ -32,12 +32,12 @@ def nodes(rounds: int) -> list[tuple[int, int]]:
 
 
 def add_tree_noise(update: Tensor, round: int, deviation: float, key: bytes) -> None:
-    """Add a round's noise to its sum of updates (d,), in place: the next prefix sum's noise minus that of the last one.
+    """Add a round's tree noise to its sum of updates (d,), in place: this prefix sum's noise minus the previous one's.
 
     Args:
-        round: counted from 0.
+        round: the round, counted from 0.
         deviation: standard deviation of the noise of each node; the same in all rounds.
-        key: 32 bytes from the operating system, the same in all rounds: nodes that are needed again are drawn again.
+        key: 32 bytes from the operating system, the same in all rounds, so that a node's noise can be drawn again.
     """
     if deviation == 0:
         return
@@ -51,14 +51,14 @@ def add_tree_noise(update: Tensor, round: int, deviation: float, key: bytes) -> 
 
 
 def sensitivity(taken_part: Iterable[int], rounds: int) -> float:
-    """Return how far one client can move all nodes together, in multiples of its largest norm.
+    """Return the L2 sensitivity of all tree nodes to one client, in multiples of its clipping norm.
 
     The square is the sum, over all nodes, of the squared number of the client's rounds below the node. It holds for
     participation that does not depend on the data.
 
     Args:
-        taken_part: rounds in which the client takes part, counted from 0; one in which it does so twice appears twice.
-        rounds: of the training: only nodes that end by then are ever used.
+        taken_part: rounds in which the client takes part, counted from 0; a round appears twice if it takes part twice.
+        rounds: the total number of rounds; only nodes that end by then are ever used.
     """
     square, size, counts = 0, 1, Counter(taken_part)
     while size <= rounds:

@@ -109,7 +109,7 @@ class Circuit:
         return self.columns[:, batch].T
 
     def sum_rows(self, weights: Tensor, batch: Tensor) -> Tensor:
-        """Return `weights.T @ select_rows(batch)` for secret weights (b, m).
+        """Return the weighted sums of the table's rows at `batch`, `weights.T @ rows`, for secret weights (b, m).
 
         For large batches, the witness holds only the weights, and the verifier multiplies the committed ciphertexts.
         """
@@ -133,7 +133,9 @@ class Circuit:
         return quotient
 
     def require_nonnegative(self, expression: Tensor) -> None:
-        """Require that each entry is a square. The verifier checks that all variables are real."""
+        """Require each entry to be non-negative, by writing it as a square. The verifier checks that variables are
+        real.
+        """
         root = expression.detach().clamp_min(0).sqrt()
         left, right, square = self._allocate(root, root)
         self.require_zero(left - right)
@@ -175,6 +177,7 @@ class Circuit:
         return (1 + tanh) / 2
 
     def _allocate(self, left: Tensor, right: Tensor) -> Product:
+        """Create and record secret variables for two factors and their product."""
         variables = Product(*map(self.make_variable, (left, right, left.detach() * right.detach())))
         self.products.append(variables)
         return variables

@@ -60,7 +60,7 @@ def _load_encoder() -> Any:
 
 
 def count_blocks(values: int) -> int:
-    """Return the number of ciphertexts that hold so many values."""
+    """Return the number of ciphertexts needed to hold the given number of values."""
     return ceil(values / SLOTS)
 
 
@@ -122,10 +122,10 @@ def encrypt(blocks: Tensor, public_keys: Tensor, key: int) -> Tensor:
 
 
 def add_residues(first: Tensor, second: Tensor) -> Tensor:
-    """Add two tensors of residues (..., primes, RING), which adds the polynomials that they stand for.
+    """Add two polynomials that are given as residues (..., primes, RING), modulo each prime.
 
     Raises:
-        DataError: if they differ in shape, or are no residues.
+        DataError: if they differ in shape, or are not valid residues.
     """
     context = load_context()
     require_shape(second, first.shape, "ciphertexts")
@@ -163,10 +163,10 @@ def draw_secret_normal(shape: tuple[int, ...]) -> Tensor:
 
 
 def require_shape(tensor: Tensor, shape: tuple[int, ...], name: str) -> None:
-    """Refuse a tensor of a message that is not int64 of this shape.
+    """Raise an error unless a received tensor is int64 with the given shape.
 
     Raises:
-        DataError: with both shapes.
+        DataError: if it is not; the message gives both shapes.
     """
     if tensor.shape != shape or tensor.dtype != torch.int64:
         raise DataError(f"expected {name} as int64 {tuple(shape)}, got {tensor.dtype} {tuple(tensor.shape)}")

@@ -45,7 +45,7 @@ def compute_gradient(circuit: Circuit, network: Network, parameters: Tensor, bat
 
 
 def _activate(circuit: Circuit, network: Network, x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the activation function and its derivative."""
+    """Apply the network's activation in the circuit, and return its values and its derivative."""
     if network.activation == "relu":
         return circuit.relu(x)
     if network.activation == "square":
@@ -58,7 +58,7 @@ def _activate(circuit: Circuit, network: Network, x: Tensor) -> tuple[Tensor, Te
 
 
 def _differentiate_loss(circuit: Circuit, network: Network, outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the derivative (b, 1) of each row's loss by its output. The targets of two classes must be -1 or 1."""
+    """Return the derivative (b, 1) of each row's loss with respect to its output; binary targets must be -1 or 1."""
     if network.loss == "squared":
         return outputs - targets
     circuit.require_zero(circuit.multiply(targets, targets) - 1)

@@ -60,7 +60,7 @@ class Query(NamedTuple):
 
 
 def make_empty_query(parameters: int) -> Query:
-    """Return tensors with the shapes and dtypes of a query about a model with so many parameters."""
+    """Return a template query, with the shapes and dtypes for a model with the given number of parameters."""
     return Query(
         torch.empty(3, 2, RING, dtype=torch.int64),
         torch.empty(2, dtype=torch.int64),
@@ -88,7 +88,7 @@ def generate_keys() -> tuple[Tensor, bytes]:
 
 
 def answer_query(query: Iterable[Tensor], secret: bytes) -> bool:
-    """Return whether a check passes.
+    """Decrypt the result of a verifier's query with the secret keys, and return whether the check passes.
 
     Raises:
         DataError: if the query is malformed. That does not depend on anything secret.
@@ -109,7 +109,7 @@ def answer_query(query: Iterable[Tensor], secret: bytes) -> bool:
 
 
 def read_result(query: Query, secret: bytes) -> int:
-    """Return the one number that the key holder learns from a check, in the unit of the query's limit."""
+    """Decrypt the single number that the key holder learns from a check, in the unit of the query's limit."""
     context, decryptors = load_context(), _make_decryptors(secret)
     primes = context.primes
     zero = torch.zeros(1, 2, RING, dtype=torch.int64)
@@ -122,7 +122,7 @@ def read_result(query: Query, secret: bytes) -> int:
 
 
 def open_sum(seconds: Iterable[Tensor], secret: bytes) -> Tensor:
-    """Return what the server needs to decrypt the sum of some updates, and nothing else: (count, 3, RING).
+    """Return the decryption share (count, 3, RING) that lets the server open only the sum of the given updates.
 
     Args:
         seconds: The second polynomials (count, 3, RING) of each update. Without the first ones, which stay at the

@@ -79,6 +79,7 @@ class Network:
 
     @property
     def _layers(self) -> list[tuple[int, int, bool]]:
+        """The (output units, inputs, has bias) of each layer."""
         widths = [self.inputs, *([self.hidden] if self.hidden else []), self.outputs]
         return list(zip(widths[1:], widths[:-1], self.biases, strict=True))
 
@@ -121,7 +122,7 @@ class Network:
 
 
 def describe_network(task: Task) -> Network:
-    """Return the network that a task trains.
+    """Identify the supported `Network` whose gradients equal those of a task's model and loss.
 
     Raises:
         RecipeError: if encrypted proofs don't support its model or its loss.
@@ -130,7 +131,7 @@ def describe_network(task: Task) -> Network:
         model = task.model()
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:
-            raise _refuse("the task's data are no table in memory with one target for each row")
+            raise _refuse("the task's data are not an in-memory table with one target for each row")
         if prod(task.train.x.shape[1:]) != layers[0].in_features or not task.train.x.is_floating_point():
             raise _refuse("the model's first layer does not take the features of a row")
         probe = _Probe(copy.deepcopy(model).double().train(), task)
@@ -151,6 +152,7 @@ def _explain_mismatch(model: nn.Module) -> str:
 
 
 def _refuse(reason: str) -> RecipeError:
+    """Build the error that encrypted proofs can't check this model, for the given reason."""
     return RecipeError(
         f"encrypted proofs can't check this model: {reason}. They support linear and logistic regression and SVMs of"
         " two classes, also with one hidden layer of ReLU, tanh, sigmoid or square units",
@@ -195,7 +197,7 @@ class _Probe:
             return None
 
     def measure_slope(self, output: float, label: float) -> float | None:
-        """Return the derivative of one row's loss by the last output, at a given value of it and a first one of 0."""
+        """Return the derivative of one row's loss with respect to the last output, at a given output and label."""
         layer = [each for each in self.model.modules() if isinstance(each, nn.Linear)][-1]
         value = torch.tensor([0.0, output][-layer.out_features :], dtype=torch.float64, requires_grad=True)
         data = self.task.train
@@ -208,7 +210,7 @@ class _Probe:
                 return None
 
     def matches(self, network: Network, labels: Sequence[float]) -> bool:
-        """Return whether the task's gradients are a network's, for small and large values and two sizes of batches."""
+        """Return whether the task's gradients equal a network's, for small and large values and two batch sizes."""
         for size, rows in ((0.3, _PROBE_ROWS), (1.0, 3), (3.0, _PROBE_ROWS)):
             parameters = size * torch.randn(network.size, dtype=torch.float64)
             x = size * torch.randn(rows, network.inputs, dtype=torch.float64) * min(1.0, 4 / network.inputs**0.5)
@@ -227,7 +229,7 @@ class _Probe:
 def _list_candidates(
     probe: _Probe, layers: Sequence[nn.Linear], l2: float
 ) -> Iterator[tuple[Network, Sequence[float]]]:
-    """Yield the networks with these layers that fit the slopes of the task's loss, each with labels to try it on."""
+    """Yield the networks with these layers that match the slopes of the task's loss, each with labels to test on."""
     heads: list[tuple[str, float, float, float, Sequence[float]]] = []
     points = (0.0, 0.0), (_FAR, 0.0), (0.0, _FAR), (0.0, 1.0)
     at_zero, at_far, of_far, of_one = (probe.measure_slope(*point) for point in points)

@@ -1,6 +1,7 @@
 """The client's side of encrypted proofs: it encrypts its rows once, and its update with a witness in each round.
 
-A client tells its server the problem of an error, but not the hint. So only hints hold values that depend on the rows.
+A client reports an error's problem to its server, but not the hint. So only hints may hold values that depend on the
+rows.
 """
 
 from __future__ import annotations
@@ -41,15 +42,15 @@ _SCALE_HINT = "standardise the columns and the target, or lower the learning rat
 
 @dataclass(frozen=True)
 class Witness:
-    """The plain values of a proof.
+    """The plaintext values of a proof: the update and all factors of its computation.
 
     Args:
         update: The new minus the old parameters (d,) in float64, without the client's weight.
         left: The left factors of all multiplications.
         right: Their right factors.
         table_factors: The values by which the whole table is multiplied.
-        is_near_kink: Whether an input of ReLU or of the hinge was so close to 0 that a training in float32 may have
-            used the other derivative.
+        is_near_kink: Whether an input of ReLU or of the hinge was so close to 0 that training in float32 may have used
+            the other derivative.
     """
 
     update: Tensor
@@ -60,7 +61,7 @@ class Witness:
 
 
 def require_table(table: Tensor) -> None:
-    """Refuse a table, as `Network.encode_rows` returns it, of which no honest proof would pass.
+    """Reject a table from `Network.encode_rows` whose entries are too large for an honest proof to pass.
 
     Raises:
         DataError: if its entries are too large, or not finite.
@@ -107,7 +108,7 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
         noise = max(noise, _estimate_noise(_run_plain_check(statement, table, generator)[0]))
     if not _MARGIN * math.hypot(noise, of_empty_slots) <= compute_tolerance(statement):
         raise DataError(
-            "the values of this training are too large for the precision of encrypted proofs",
+            "the values of this training run are too large for the precision of encrypted proofs",
             f"use fewer local steps (`epochs` and `batch` in [program]) or less `momentum`, {_SCALE_HINT}",
         )
     left, right = _collect_factors(circuit)
@@ -132,7 +133,7 @@ def encrypt_proof(statement: Statement, witness: Witness, loss: float, public_ke
 
 
 def _run_plain_check(statement: Statement, table: Tensor, generator: torch.Generator) -> tuple[Circuit, Tensor]:
-    """Return the circuit of a training, with the coefficients of a random check, and the update (d,)."""
+    """Run the training circuit on plaintext with random check coefficients; return the circuit and the update (d,)."""
     with torch.inference_mode(False), torch.enable_grad():
         circuit = Circuit(table, lambda shape: torch.randn(shape, generator=generator), has_values=True)
         update = run_training(circuit, statement).detach()
@@ -141,15 +142,17 @@ def _run_plain_check(statement: Statement, table: Tensor, generator: torch.Gener
 
 
 def _collect_factors(circuit: Circuit) -> tuple[Tensor, Tensor]:
+    """Return the left and the right factors of all of a circuit's multiplications, as two flat tensors."""
     products = circuit.products
     return flatten_all([each.left for each in products]), flatten_all([each.right for each in products])
 
 
 def _estimate_noise(circuit: Circuit) -> float:
-    """Return the standard deviation of an honest check, without the tests of unused slots and imaginary parts.
+    """Estimate the standard deviation of an honest check's result, without the tests of unused slots and imaginary
+    parts.
 
-    It comes from the noise of each value times the check's derivative by it, and from the rounding of the coefficient
-    of each product times that product.
+    It comes from each value's encryption noise times the check's derivative with respect to it, and from the rounding
+    of each product's coefficient times that product.
     """
     collect, products = circuit.collect_coefficients, circuit.products
     left, right = _collect_factors(circuit)

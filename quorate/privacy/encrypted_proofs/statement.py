@@ -93,7 +93,7 @@ def count_row_ciphertexts(network: Network, rows: int) -> int:
 
 
 def draw_zeros(shape: tuple[int, ...]) -> Tensor:
-    """Return coefficients for a circuit of which only the variables matter."""
+    """Return all-zero check coefficients, for a circuit that is built only for its variables."""
     return torch.zeros((), dtype=torch.float64).expand(shape)
 
 

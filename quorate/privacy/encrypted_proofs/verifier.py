@@ -47,7 +47,7 @@ _DITHER = 2.0**127  # the scale at which normal slots give coefficients with the
 
 
 class _Coefficients(NamedTuple):
-    """The coefficients of one check, as blocks (count, SLOTS). Those of ciphertexts themselves are complex."""
+    """The coefficients of one check, as blocks (count, SLOTS); those that multiply ciphertexts directly are complex."""
 
     constant: float
     rows: Tensor
@@ -124,12 +124,13 @@ def decode_sum(total: Tensor, opening: Tensor, size: int) -> tuple[Tensor, float
     plaintexts = (context.to_plaintext(each, UPDATE_SCALE) for each in add_residues(total[:, 0], opening))
     values = torch.cat([decode(each) for each in plaintexts])
     if not values.imag.abs().max() < 1e-3 * max(1.0, 1e-9 * float(values.real.abs().max())):
-        raise DataError("the opened sum is no sum of real updates: the opening is wrong, or an update was forged")
+        raise DataError("the opened sum is not a sum of real updates: the opening is wrong, or an update was forged")
     rounded = (values.real / GRID).round() * GRID
     return rounded[:size], MAX_LOSS * float(rounded[size])
 
 
 def _draw_coefficients(statement: Statement) -> _Coefficients:
+    """Draw a secret random linear combination of a statement's equations, and return each variable's coefficient."""
     with torch.inference_mode(False), torch.enable_grad():
         circuit = Circuit(statement.make_empty_table(), draw_secret_normal, has_values=False)
         update, loss = run_training(circuit, statement), add_loss(circuit, 0.0)
@@ -151,15 +152,18 @@ def _draw_coefficients(statement: Statement) -> _Coefficients:
 
 
 def _cover_slots(coefficients: Tensor) -> Tensor:
-    """Return blocks of coefficients that also test that unused slots and all imaginary parts are zero."""
+    """Pad coefficients to complex blocks with random values, so that unused slots and imaginary parts are tested
+    too.
+    """
     real = torch.cat([coefficients, draw_secret_normal((-len(coefficients) % SLOTS,))]).view(-1, SLOTS)
     return torch.complex(real, draw_secret_normal(tuple(real.shape)))
 
 
 def _evaluate(coefficients: _Coefficients, table: Sequence[Any], witness: Sequence[Any]) -> Any:
-    """Return the ciphertext whose slots add up to all terms of the check but the constant and the update's."""
+    """Evaluate a check on ciphertexts; the result's slots sum to all terms except the constant and the update's."""
 
     def generate_terms() -> Iterable[Any]:
+        """Yield the check's encrypted terms: linear ones, the table's squares, and all products, each weighted."""
         for ciphertexts, blocks in ((table, coefficients.rows), (witness, coefficients.witness)):
             yield from (_weigh(each, block, SCALE**2) for each, block in zip(ciphertexts, blocks, strict=True))
         squares = _add_all(_multiply(each, each) for each in table)
@@ -178,7 +182,7 @@ def _evaluate(coefficients: _Coefficients, table: Sequence[Any], witness: Sequen
 
 
 def _weigh_product(left: Any, right: Any, block: Tensor) -> list[Any]:
-    """Return the product of two ciphertexts and coefficients; nothing if these are all but zero."""
+    """Return a list with the product of two ciphertexts times coefficients; empty if those are almost zero."""
     return [_weigh(_multiply(left, right), block, SCALE)] if float(block.norm()) * SCALE > RING else []
 
 
@@ -190,6 +194,7 @@ def _multiply(left: Any, right: Any) -> Any:
 
 
 def _weigh(ciphertext: Any, coefficients: Tensor | float, scale: float) -> Any:
+    """Multiply a ciphertext by plaintext coefficients, encoded at the given scale."""
     context = load_context()
     product = context.seal.Ciphertext()
     context.evaluator.multiply_plain(ciphertext, encode(coefficients, scale), product)
@@ -197,7 +202,7 @@ def _weigh(ciphertext: Any, coefficients: Tensor | float, scale: float) -> Any:
 
 
 def _add_all(terms: Iterable[Any]) -> Any:
-    """Return the sum of ciphertexts, in the place of the first."""
+    """Sum ciphertexts in place into the first one, and return it."""
     iterator = iter(terms)
     total = next(iterator)
     for term in iterator:
@@ -226,7 +231,7 @@ def _reduce_to_size(ciphertext: Any, encryptor: Any) -> Tensor:
 
 
 def _shorten(ciphertext: Any, encryptor: Any, primes: int) -> Tensor:
-    """Return the residues of a ciphertext with fresh randomness, divided by its last primes.
+    """Re-randomise a ciphertext, rescale it by dropping its last `primes` primes, and return its residues.
 
     Without the fresh randomness, the key holder could relate the result to polynomials that it sees in a sum.
     """

@@ -28,17 +28,17 @@ TOWERS = 3
 PLAINTEXT = 281474976546817
 """The modulus of the encrypted integers, a prime with 48 bits; sums were wrong with 52."""
 MOST_KEYS = 64
-"""The largest number of secret keys that have a joint public key."""
+"""The largest number of secret keys that can share a joint public key."""
 MOST_ADDED = 1 << 15
-"""The largest sum of weights."""
+"""The largest total weight of the ciphertexts in a sum."""
 
 
 class _Form:
-    """The serialisation of one kind of objects, of which the residues can be replaced.
+    """A serialisation template for one kind of OpenFHE object, in which only the residues are replaced.
 
     Args:
         example: an object of this kind.
-        primes: of each of its polynomials.
+        primes: the number of primes of each of its polynomials.
     """
 
     def __init__(self, example: Any, polynomials: int, primes: int, deserialize: Callable[[bytes, Any], Any]) -> None:
@@ -51,7 +51,7 @@ class _Form:
         self._starts = self._find(self._template)
 
     def _find(self, content: bytes) -> list[int]:
-        """Return where residues start: their number stands before them, and their prime after them."""
+        """Return the offset of each residue array in a serialised object, recognised by its length and its prime."""
         starts: list[int] = []
         number, end = struct.pack("<Q", RING), len(content)
         while len(starts) < len(self._primes) and (place := content.rfind(number, 0, end)) >= 0:
@@ -66,12 +66,12 @@ class _Form:
         return starts
 
     def residues(self, value: Any) -> bytes:
-        """Return an object's residues."""
+        """Extract an OpenFHE object's residues as bytes."""
         content = self._serialize(value)
         return b"".join(content[start : start + 8 * RING] for start in self._find(content))
 
     def restore(self, residues: bytes) -> Any:
-        """Return the object with these residues."""
+        """Rebuild an OpenFHE object by inserting the given residues into the template."""
         if len(residues) != 8 * RING * len(self._starts):
             raise ValueError(f"{len(residues)} bytes are not the residues of {len(self._starts)} polynomials")
         content = bytearray(self._template)
@@ -81,10 +81,10 @@ class _Form:
 
 
 class Calls:
-    """What is done with OpenFHE: each method takes and returns bytes, of one ciphertext at a time.
+    """The operations on OpenFHE; each method takes and returns bytes, for one ciphertext at a time.
 
     Raises:
-        ImportError: if this Python has no package openfhe that fits it.
+        ImportError: if this Python has no matching openfhe package.
     """
 
     def __init__(self) -> None:
@@ -117,7 +117,9 @@ class Calls:
         return self._context.Compress(self._context.Encrypt(key, self._context.MakePackedPlaintext(integers)), TOWERS)
 
     def keys(self, previous: bytes) -> tuple[bytes, ...]:
-        """Return a joint public key, and the new secret key in it; `previous` is the public key so far, or empty."""
+        """Generate a secret key; return the extended joint public key and that key. `previous` is empty for the
+        first.
+        """
         if previous:
             new = self._context.MultipartyKeyGen(self._public.restore(previous), False, False)
         else:
@@ -125,12 +127,12 @@ class Calls:
         return self._public.residues(new.publicKey), self._secret.residues(new.secretKey)
 
     def encrypt(self, public: bytes, integers: bytes) -> tuple[bytes, ...]:
-        """Return the ciphertext of up to `RING` integers of 64 bits."""
+        """Encrypt up to `RING` 64-bit integers with a public key, and return the ciphertext."""
         values = np.frombuffer(integers, dtype=np.int64)
         return (self._ciphertext.residues(self._encrypt(self._public_key(public), values)),)
 
     def add(self, name: bytes, weight: bytes, term: bytes) -> tuple[bytes, ...]:
-        """Add a ciphertext, or the second polynomial of one, so many times to the sum of that name."""
+        """Add a ciphertext, or its second polynomial, `weight` times to the running sum called `name`."""
         form = self._form(term)
         value = form.restore(term)
         for _ in range(int(weight)):
@@ -141,20 +143,21 @@ class Calls:
         return ()
 
     def _form(self, content: bytes) -> _Form:
+        """Return the template that matches the length of residues: a single polynomial, or a whole ciphertext."""
         return self._part if len(content) == 8 * RING * TOWERS else self._ciphertext
 
     def total(self, name: bytes) -> tuple[bytes, ...]:
-        """Return a sum, and forget it."""
+        """Return the named running sum, and delete it."""
         form, value = self._totals.pop(name)
         return (form.residues(value),)
 
     def forget(self, name: bytes) -> tuple[bytes, ...]:
-        """Forget a sum, if there is one."""
+        """Delete the named running sum, if it exists."""
         self._totals.pop(name, None)
         return ()
 
     def open(self, second: bytes, *secrets: bytes) -> tuple[bytes, ...]:
-        """Return the partial decryption by some secret keys of a ciphertext, given its second polynomial."""
+        """Partially decrypt a ciphertext with some secret keys, given only its second polynomial."""
         value, part = self._ciphertext.restore(bytes(len(second)) + second), None
         for secret in secrets:
             other = self._context.MultipartyDecryptMain([value], self._secret_key(secret))[0]
@@ -162,10 +165,10 @@ class Calls:
         return (self._part.residues(part),)
 
     def combine(self, *parts: bytes) -> tuple[bytes, ...]:
-        """Return the integers of a ciphertext, of 64 bits.
+        """Combine partial decryptions, and return the ciphertext's 64-bit integers.
 
         Args:
-            parts: its first polynomial, and its partial decryptions by all secret keys.
+            parts: the ciphertext's first polynomial, followed by its partial decryptions by all secret keys.
         """
         result = self._context.MultipartyDecryptFusion([self._part.restore(part) for part in parts])
         result.SetLength(RING)
@@ -173,7 +176,7 @@ class Calls:
 
 
 def send(stream: IO[bytes], parts: Sequence[bytes | memoryview]) -> None:
-    """Send byte strings: their number, then each with its length."""
+    """Write byte strings to a stream: their count, then each one prefixed by its length."""
     stream.write(struct.pack("<Q", len(parts)))
     for part in parts:
         stream.write(struct.pack("<Q", len(part)))
@@ -182,7 +185,7 @@ def send(stream: IO[bytes], parts: Sequence[bytes | memoryview]) -> None:
 
 
 def receive(stream: IO[bytes]) -> list[bytes]:
-    """Return the byte strings that were sent.
+    """Read the byte strings that `send` has written to a stream.
 
     Raises:
         EOFError: if the other side has ended.
@@ -195,6 +198,7 @@ def _integer(stream: IO[bytes]) -> int:
 
 
 def _exactly(stream: IO[bytes], count: int) -> bytes:
+    """Read exactly `count` bytes from a stream; raise `EOFError` if it ends first."""
     content = stream.read(count)
     if len(content) < count:
         raise EOFError
@@ -202,7 +206,7 @@ def _exactly(stream: IO[bytes], count: int) -> bytes:
 
 
 def _end_with_parent() -> None:
-    """End this process when the one that started it has ended, even if another one still has the pipe open."""
+    """Exit this process once its parent has ended, even if another process still holds the pipe open."""
     parent = os.getppid()
     while os.getppid() == parent:
         time.sleep(1)
@@ -210,7 +214,7 @@ def _end_with_parent() -> None:
 
 
 def main() -> None:
-    """Answer calls until the standard input ends: a name and its arguments; the answer starts with `ok` or `error`."""
+    """Serve calls (a method name and arguments) from standard input until it ends; replies start with `ok`/`error`."""
     requests, replies = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # what OpenFHE prints must not come between the replies
     threading.Thread(target=_end_with_parent, daemon=True).start()

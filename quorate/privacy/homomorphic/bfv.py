@@ -7,7 +7,7 @@ Decryption is right while the noise is below 2**15, half the ratio of that prime
 a new ciphertext has a standard deviation of 15. That of the largest sum, 512 ciphertexts of weight 8, has 2,730: the
 limit is 12 standard deviations away.
 
-Keys and noise come from SEAL's generator, which the operating system's seeds.
+Keys and noise come from SEAL's generator, which is seeded by the operating system.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorate.privacy.homomorphic.seal import Context
 RING = 4096
 """The number of integers in a ciphertext."""
 PLAIN_BITS = 44
-"""The length of signed integers that the plaintext modulus can tell apart."""
+"""The bit length of the signed integers that the plaintext modulus can distinguish."""
 PLAIN_MODULUS = 2**44 + 2**32 + 2**14 + 1
 """A prime that allows batching. It exceeds 2**44 by more than packed words borrow from each other."""
 PUBLIC_KEY, SECRET_KEY, CIPHERTEXT = (2, 2, RING), (2, RING), (2, 1, RING)
@@ -86,7 +86,7 @@ def decrypt(ciphertexts: Tensor, secret: Tensor) -> Tensor:
 
 
 class EncryptedSum:
-    """A weighted sum of tensors of ciphertexts, to which they are added one by one.
+    """A running weighted sum of tensors of ciphertexts.
 
     Args:
         count: The number of ciphertexts in each term.
@@ -100,7 +100,7 @@ class EncryptedSum:
         """Add ciphertexts (count, 2, 1, `RING`), times a small positive weight.
 
         Raises:
-            DataError: if they are no ciphertexts. The sum is of no use afterwards.
+            DataError: if they are not valid ciphertexts. The sum is unusable afterwards.
         """
         context = self._context
         if ciphertexts.shape != (len(self._sums), *CIPHERTEXT):

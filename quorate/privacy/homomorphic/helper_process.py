@@ -1,4 +1,4 @@
-"""Calls of OpenFHE: in this process if its Python has the package, else in a helper process of another Python.
+"""Call OpenFHE: in this process if its Python has the package, otherwise in a helper process of another Python.
 
 Each wheel of OpenFHE fits one version of Python only, although pip installs it on all.
 """
@@ -22,17 +22,17 @@ from quorate.core.errors import RunError
 from quorate.privacy.homomorphic import _openfhe
 
 PYTHONS = ("python3.10", "python3.12")
-"""Those for which there are wheels of OpenFHE's current release."""
+"""The Python versions for which OpenFHE's current release has wheels."""
 _ENVIRONMENT = "openfhe"  # a virtual environment with the package, in the folder of the one that is running
 _LINES = 8
 _GRACE = 0.5  # seconds that a process has to end
 
 
 class HelperProcess:
-    """A process of another Python, which ends with this one.
+    """A helper process that runs OpenFHE in another Python interpreter, and ends with this process.
 
     Args:
-        python: its path.
+        python: path of the Python interpreter.
 
     Raises:
         RunError: if it can't be started, e.g. because it has no package openfhe.
@@ -58,11 +58,11 @@ class HelperProcess:
 
     @property
     def pid(self) -> int:
-        """Its process ID."""
+        """The helper's process ID."""
         return self._process.pid
 
     def __call__(self, name: str, *arguments: bytes | memoryview) -> list[bytes]:
-        """Carry out a method of `_openfhe.Calls`, and return what it returns.
+        """Call the named method of `_openfhe.Calls` in the helper process, and return its results.
 
         Raises:
             RunError: if it fails.
@@ -76,6 +76,7 @@ class HelperProcess:
             return self._receive()
 
     def _receive(self) -> list[bytes]:
+        """Read the helper's reply and return its results; raise a `RunError` if the call failed or the helper died."""
         assert self._process.stdout is not None
         try:
             status, *results = _openfhe.receive(self._process.stdout)
@@ -86,6 +87,7 @@ class HelperProcess:
         return results
 
     def _ended(self) -> RunError:
+        """Clean up after the helper process has died, and return an error with its exit code and last output."""
         _connect.cache_clear()  # so that the next call starts another one
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE)
@@ -101,6 +103,7 @@ class HelperProcess:
 
 
 def _end(process: subprocess.Popen[bytes], errors: IO[bytes], owner: int) -> None:
+    """Close a helper process's pipes and wait for it, killing it after a grace period; a fork only closes `errors`."""
     errors.close()
     if os.getpid() == owner:  # not in a fork of the process that started it
         for stream in (process.stdin, process.stdout):
@@ -115,13 +118,13 @@ def _end(process: subprocess.Popen[bytes], errors: IO[bytes], owner: int) -> Non
 
 
 class ThisProcess:
-    """This process: OpenFHE is called without another one."""
+    """Calls OpenFHE directly in this process, with the interface of `HelperProcess`."""
 
     def __init__(self) -> None:
         self._calls, self._lock = _openfhe.Calls(), threading.Lock()
 
     def __call__(self, name: str, *arguments: bytes | memoryview) -> list[bytes]:
-        """Carry out a call, as `HelperProcess` does."""
+        """Call the named method of `_openfhe.Calls`, and return its results."""
         with self._lock:
             try:
                 return list(getattr(self._calls, name)(*map(bytes, arguments)))
@@ -133,24 +136,27 @@ Call = HelperProcess | ThisProcess
 
 
 def connect(python: str | None = None) -> Call:
-    """Return what carries out calls of OpenFHE; the same one each time.
+    """Return the cached object that executes OpenFHE calls, in this process or in a helper process.
 
     Args:
-        python: name or path of a Python that has the package openfhe; None: this one, that of the virtual environment
-            `openfhe` inside the running one, or one of `PYTHONS` on the PATH, whichever has it.
+        python: name or path of a Python that has the package openfhe; None: the first that has it among this Python,
+            that of the virtual environment `openfhe` inside the running one, and `PYTHONS` on the PATH.
 
     Raises:
-        RunError: if none has it, saying what to install.
+        RunError: if none has it; the hint says what to install.
     """
     return _connect(python, os.getpid())
 
 
 _USERS = set[int]()
-"""Processes that have called OpenFHE themselves: a fork would repeat its random numbers, and needs a helper process."""
+"""IDs of the processes that have called OpenFHE directly; a fork would repeat its random numbers, so it needs a
+helper.
+"""
 
 
 @lru_cache(maxsize=8)
 def _connect(python: str | None, process: int) -> Call:
+    """Use OpenFHE in this process if possible, or else start a helper in the first Python that has it; cached."""
     failures = []
     if python is None and not _USERS - {process}:
         try:
@@ -176,6 +182,7 @@ def _connect(python: str | None, process: int) -> Call:
 
 
 def _candidates(python: str | None) -> Iterator[str]:
+    """Yield the paths of the Python interpreters in which to try starting an OpenFHE helper."""
     if python is not None:
         yield shutil.which(os.path.expanduser(python)) or python
         return

@@ -1,4 +1,4 @@
-"""Packing: several short words in one encrypted integer, far enough apart that their sums don't touch."""
+"""Pack several short words into one encrypted integer, spaced so that their sums don't overflow into each other."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _BITS = 47  # of an integer that OpenFHE encrypts
 
 
 def per_integer(dtype: torch.dtype, weight: int, bits: int = _BITS) -> int:
-    """Return how many words one integer holds.
+    """Return how many words of a dtype fit into one encrypted integer, with headroom for their weighted sum.
 
     Args:
-        weight: the largest sum of weights that the words may have; up to 2**(bits - 32) for words of 32 bits.
-        bits: the length of an encrypted integer.
+        weight: the largest total weight of a sum; up to 2**(bits - 32) for words of 32 bits.
+        bits: the bit length of an encrypted integer.
     """
     return max(1, bits // _width(dtype, weight))
 
@@ -27,7 +27,7 @@ def length(words: Sequence[Tensor], weight: int, bits: int = _BITS) -> int:
 
 
 def pack(words: Sequence[Tensor], weight: int, bits: int = _BITS) -> Tensor:
-    """Return integers of 64 bits, whose weighted sums have about `bits` bits with their sign."""
+    """Pack tensors of short words into int64 values whose weighted sums need about `bits` bits, including the sign."""
     packed = []
     for tensor in words:
         count, width = per_integer(tensor.dtype, weight, bits), _width(tensor.dtype, weight)
@@ -58,4 +58,5 @@ def unpack(integers: Tensor, like: Sequence[Tensor], weight: int, bits: int = _B
 
 
 def _width(dtype: torch.dtype, weight: int) -> int:
+    """Return the bits that a packed word occupies: its own, plus headroom for a sum of the given total weight."""
     return torch.iinfo(dtype).bits + (weight - 1).bit_length()

@@ -6,7 +6,7 @@ ciphertext's two polynomials only. The first one and the partial decryptions by 
 Shapes: a public key (2, 4, `RING`), a secret key (4, `RING`), c ciphertexts (c, 2, 3, `RING`), and their partial
 decryptions (c, 3, `RING`), all of int64: residues modulo `MODULI`.
 
-Keys and noise come from OpenFHE's generator, which the operating system's seeds with 512 bits.
+Keys and noise come from OpenFHE's generator, which the operating system seeds with 512 bits.
 """
 
 from __future__ import annotations
@@ -49,27 +49,27 @@ _names = itertools.count()
 
 
 def ciphertexts(integers: int) -> int:
-    """Return the number of ciphertexts that so many integers take."""
+    """Return the number of ciphertexts needed to hold the given number of integers."""
     return ceil(integers / RING)
 
 
 class Scheme:
-    """The operations of the scheme."""
+    """Threshold BFV on tensors: joint key generation, encryption, sums and partial decryption."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
 
     def keys(self, previous: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Return the joint public key, and a new secret key that is a part of it.
+        """Generate a new secret key, and return the joint public key that now includes it, and the secret key.
 
         Args:
-            previous: the public key of the secret keys so far; None: there are none.
+            previous: the joint public key of the secret keys so far; None for the first key.
         """
         public, secret = self._call("keys", b"" if previous is None else _sent(previous, PUBLIC_KEY))
         return _received(public, PUBLIC_KEY), _received(secret, SECRET_KEY)
 
     def encrypt(self, integers: Tensor, public: Tensor) -> Tensor:
-        """Return ciphertexts of integers, (length,) of int64, whose absolute values and their sums are below 2**47."""
+        """Encrypt int64 values (length,), whose absolute values and sums must stay below 2**47."""
         key = _sent(public, PUBLIC_KEY)
         result = torch.empty(ciphertexts(len(integers)), *CIPHERTEXT, dtype=torch.int64)
         for row, part in zip(result, integers.split(RING), strict=True):
@@ -77,23 +77,25 @@ class Scheme:
         return result
 
     def total(self, count: int, shape: tuple[int, ...] = CIPHERTEXT) -> Total:
-        """Return an empty sum of so many ciphertexts, or, with the shape `PART`, of their second polynomials."""
+        """Return an empty running sum of `count` ciphertexts, or, with the shape `PART`, of their second
+        polynomials.
+        """
         return Total(self._call, count, shape)
 
     def open(self, seconds: Tensor, secrets: Sequence[Tensor]) -> Tensor:
-        """Return partial decryptions by some secret keys, given the second polynomials of ciphertexts."""
+        """Partially decrypt ciphertexts with some secret keys, given only their second polynomials."""
         keys = [_sent(key, SECRET_KEY) for key in secrets]
         return torch.stack([_received(self._call("open", _sent(each, PART), *keys)[0], PART) for each in seconds])
 
     def combine(self, sums: Tensor, parts: Sequence[Tensor]) -> Tensor:
-        """Return the integers of ciphertexts, given their partial decryptions by all secret keys."""
+        """Recover the integers of ciphertexts from their partial decryptions by all secret keys."""
         columns = zip(sums[:, 0], *parts, strict=True)
         rows = [self._call("combine", *(_sent(part, PART) for part in column))[0] for column in columns]
         return torch.cat([_received(row, (RING,)) for row in rows])
 
 
 class Total:
-    """A sum of ciphertexts, to which they are added one by one."""
+    """A running sum of ciphertexts."""
 
     def __init__(self, call: Call, count: int, shape: tuple[int, ...]) -> None:
         self._call, self._shape = call, shape
@@ -104,7 +106,7 @@ class Total:
         """Add ciphertexts, each times a weight.
 
         Raises:
-            DataError: if they are no ciphertexts of this number.
+            DataError: if they are not valid ciphertexts, or their number is wrong.
         """
         if terms.shape != (len(self._names), *self._shape):
             raise DataError(f"expected {len(self._names)} ciphertexts, got a tensor of shape {tuple(terms.shape)}")
@@ -118,6 +120,7 @@ class Total:
 
 
 def _forget(call: Call, names: Sequence[bytes]) -> None:
+    """Delete the named running sums in OpenFHE, ignoring a helper process that has ended."""
     try:
         for name in names:
             call("forget", name)
@@ -126,10 +129,10 @@ def _forget(call: Call, names: Sequence[bytes]) -> None:
 
 
 def _sent(tensor: Tensor, shape: tuple[int, ...]) -> memoryview:
-    """Return the bytes of a tensor that may come from a message.
+    """Validate a possibly untrusted tensor of residues, and return its bytes.
 
     Raises:
-        DataError: if it has another shape, or entries that are no residues.
+        DataError: if it has the wrong shape, or entries that are not valid residues.
     """
     if tensor.shape != shape or tensor.dtype != torch.int64:
         raise DataError(f"expected int64{list(shape)}, got {tensor.dtype} of shape {tuple(tensor.shape)}")
@@ -149,20 +152,20 @@ def _received(content: bytes, shape: tuple[int, ...]) -> Tensor:
 
 
 def load_scheme(python: str | None = None) -> Scheme:
-    """Return the scheme, after computing a sum whose result is known.
+    """Load the threshold BFV scheme, after a self-test on a sum whose result is known.
 
     Args:
-        python: see `connect`.
+        python: the Python interpreter that has OpenFHE; see `connect`.
 
     Raises:
-        RunError: if OpenFHE isn't there, or computes a wrong sum.
+        RunError: if OpenFHE is not installed, or computes a wrong sum.
     """
     return _checked(connect(python))
 
 
 @lru_cache(maxsize=8)
 def _checked(call: Call) -> Scheme:
-    """Return the scheme if it adds correctly: with parameters that don't fit, OpenFHE returns wrong sums silently."""
+    """Build the scheme and verify a test sum; with unsuitable parameters, OpenFHE silently returns wrong sums."""
     scheme = Scheme(call)
     public, first = scheme.keys(None)
     public, second = scheme.keys(public)

@@ -111,7 +111,7 @@ class Context:
         """Return the ciphertext with residues (polynomials, primes, ring), and for CKKS a scale.
 
         Raises:
-            DataError: if they are no residues of this context.
+            DataError: if they are not valid residues for this context.
         """
         return self._load(self.seal.Ciphertext(), self._describe_ciphertext(residues, self._is_ntt, scale), residues)
 
@@ -119,7 +119,7 @@ class Context:
         """Return the public key with residues (2, all primes, ring).
 
         Raises:
-            DataError: if they are no residues of this context.
+            DataError: if they are not valid residues for this context.
         """
         return self._load(self.seal.PublicKey(), self._describe_ciphertext(residues, True, 1.0), residues)
 
@@ -127,7 +127,7 @@ class Context:
         """Return the secret key with residues (all primes, ring).
 
         Raises:
-            DataError: if they are no residues of this context.
+            DataError: if they are not valid residues for this context.
         """
         return self._load(self.seal.SecretKey(), self._describe_plaintext(residues, 1.0), residues)
 
@@ -135,15 +135,15 @@ class Context:
         """Return the plaintext of CKKS with residues (primes, ring) and a scale.
 
         Raises:
-            DataError: if they are no residues of this context.
+            DataError: if they are not valid residues for this context.
         """
         return self._load(self.seal.Plaintext(), self._describe_plaintext(residues, scale), residues)
 
     def require_residues(self, residues: Tensor) -> None:
-        """Refuse a tensor (..., primes, ring) whose entries are not below their primes.
+        """Raise an error unless a tensor (..., primes, ring) is int64 with every entry below its prime.
 
         Raises:
-            DataError: with what is wrong.
+            DataError: if the shape, the dtype or an entry is invalid.
         """
         fits = residues.dim() >= 2 and residues.shape[-2] in self._levels and residues.shape[-1] == self.ring
         if not fits or residues.dtype != torch.int64:
@@ -153,11 +153,13 @@ class Context:
             raise DataError("a ciphertext or key has entries that are no residues: it was damaged or forged")
 
     def _describe_ciphertext(self, residues: Tensor, is_ntt: bool, scale: float) -> bytes:
+        """Validate residues, and return the metadata that precedes them in SEAL's serialised ciphertext."""
         self.require_residues(residues)
         polynomials, primes, ring = residues.shape
         return struct.pack("<4Q?3QdQ", *self._levels[primes], is_ntt, polynomials, ring, primes, scale, 1)
 
     def _describe_plaintext(self, residues: Tensor, scale: float) -> bytes:
+        """Validate residues, and return the metadata that precedes them in SEAL's serialised plaintext."""
         self.require_residues(residues)
         return struct.pack("<5Qd", *self._levels[len(residues)], residues.numel(), scale)
 
@@ -179,6 +181,7 @@ class Context:
 
 
 def _make_header(body_bytes: int) -> bytes:
+    """Return SEAL's serialisation header for an uncompressed body of the given size."""
     own = import_seal().Serialization.SEALHeader()
     version = own.version_major, own.version_minor
     return _HEADER.pack(own.magic, _HEADER.size, *version, _UNCOMPRESSED, 0, _HEADER.size + body_bytes)
@@ -186,5 +189,6 @@ def _make_header(body_bytes: int) -> bytes:
 
 @contextmanager
 def _temporary_file() -> Iterator[Path]:
+    """Yield a path in a private temporary folder, in memory if possible, which is deleted on exit."""
     with tempfile.TemporaryDirectory(dir=_MEMORY if os.access(_MEMORY, os.W_OK) else None) as folder:
         yield Path(folder, "object")

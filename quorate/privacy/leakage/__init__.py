@@ -1,7 +1,7 @@
-"""Leakage: what an adversary learns about training data from what it sees, measured by attacks and limited by bounds.
+"""Leakage: attacks that measure, and bounds that limit, how much an adversary can learn about the training data.
 
-An attack is a function of a `View`, of what the adversary knows besides, and of randomness. Its guesses are compared
-with the true data afterwards, and reported as `Finding`s beside what guessing alone would reach.
+An attack is a function of a `View`, the adversary's prior knowledge, and a random stream. Its guesses are then compared
+with the true data and reported as `Finding`s, each with the baseline that guessing alone would reach.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from quorate.tasks import Task
 
 @dataclass(frozen=True)
 class View:
-    """What one party sees of a round of a federation, or of a step of a training.
+    """The information that one party can observe in a federated round or a training step.
 
     Args:
-        party: who sees it, e.g. "server", "client 3" or "network".
-        round: counted from 0.
-        parameters: (d,), from which the local training started.
-        updates: (d,), the parameters before minus those after it, by whose they are, e.g. "client 3"; where only a mean
-            is visible, that of all, e.g. "10 clients".
-        numbers: `samples`, `steps` and others that are visible, by the same names; of a mean, all samples, and the mean
-            number of steps.
-        visible: (d,), 1 for entries of updates that the party sees, 0 for others; None: it sees all.
+        party: name of the observer, e.g. "server", "client 3" or "network".
+        round: round index, counted from 0.
+        parameters: (d,), the parameters at the start of local training.
+        updates: (d,) each, the parameters before minus those after local training, keyed by sender, e.g. "client 3". If
+            only the mean is visible, the key names the group, e.g. "10 clients".
+        numbers: visible metadata such as `samples` and `steps`, with the same keys as `updates`. For a mean: the total
+            number of samples and the mean number of steps.
+        visible: (d,), mask that is 1 for the update entries that the party sees and 0 elsewhere; None: it sees all.
     """
 
     party: str
@@ -40,14 +40,14 @@ class View:
 
 @dataclass(frozen=True)
 class Knowledge:
-    """What every participant knows: the recipe.
+    """The parts of the recipe that every participant knows, and that an adversary can therefore use.
 
     Args:
-        task: its model and loss; its test data are public samples of the same kind.
-        layout: of the parameters.
+        task: the task, with its model and loss; its test data serve as public samples of the same kind.
+        layout: layout of the flat parameter vector.
         lr: learning rate of the clients' steps, without momentum.
-        batch: samples of a step; None: all of a client.
-        epochs: of local training.
+        batch: batch size of a local step; None: all of a client's samples.
+        epochs: number of local training epochs.
     """
 
     task: Task
@@ -59,18 +59,18 @@ class Knowledge:
 
 @dataclass(frozen=True)
 class Finding:
-    """What an attack has recovered.
+    """The result of one attack on one target, with the chance baseline for comparison.
 
     Args:
-        attack: its name, as in the literature.
-        party: who can carry it out; see `View`.
-        target: what it aims at, e.g. "an image of client 3" or "membership of a training sample".
-        measure: name and unit, e.g. "PSNR, dB" or "TPR at 1 % FPR".
-        value: the result.
-        chance: what guessing without the view reaches, by the same measure.
-        low: end of the 95 % confidence interval; None if there is a single trial.
-        high: the other end.
-        samples: recovered and true inputs, each (n, ...), in the form of the model's inputs, for pictures.
+        attack: name of the attack, as in the literature.
+        party: the party that can carry out the attack; see `View`.
+        target: the information under attack, e.g. "an image of client 3" or "membership of a training sample".
+        measure: name and unit of the metric, e.g. "PSNR, dB" or "TPR at 1 % FPR".
+        value: the attack's value of the metric.
+        chance: the baseline: the value that guessing without the view reaches.
+        low: lower end of the 95 % confidence interval; None if there is a single trial.
+        high: upper end of the confidence interval.
+        samples: recovered and true inputs, each (n, ...) in the shape of the model's inputs, for showing as images.
     """
 
     attack: str

@@ -1,4 +1,4 @@
-"""Inversion of activations: inputs from what the first layers of a model make of them, as a split's server sees it.
+"""Activation inversion: reconstruct inputs from the activations that a split-learning server receives.
 
 Two attacks by a party that follows the protocol. The inverse network needs public samples and their activations; the
 search by gradient descent needs the first layers themselves, and no samples besides a few for their mean. Both return
@@ -32,19 +32,20 @@ def train_decoder(
     """Train an inverse network on public samples; it maps activations (n, ...) to inputs (n, ...).
 
     Args:
-        activations: (m, ...), of the public samples; codecs and noise included, if there are any.
+        activations: (m, ...), activations of the public samples, after any codecs and noise.
         x: (m, ...), the public samples.
-        rand: of initial weights and order.
+        rand: random stream for the initial weights and the sample order.
         epochs: passes over the samples.
         width: channels of convolutions, or a sixteenth of the units of a hidden layer.
-        lr: learning rate of Adam, which falls to 0 as a cosine.
+        lr: initial learning rate of Adam; it decays to 0 on a cosine schedule.
 
     Raises:
         DataError: if there are no samples, or not one activation for each.
     """
     if not len(x) or len(activations) != len(x):
         raise DataError(
-            f"a decoder is trained on pairs, but there are {len(activations)} activations and {len(x)} samples",
+            f"training a decoder needs one activation per sample, but got {len(activations)} activations and {len(x)}"
+            " samples",
             "apply the first layers to the public samples",
         )
     given = _Standardised.of(activations)
@@ -80,15 +81,15 @@ def invert_activations(
     lr: float = 0.05,
     smoothness: float = 1e-3,
 ) -> Tensor:
-    """Search for inputs (n, ...) with these activations, by Adam from the mean of public samples.
+    """Search with Adam for inputs (n, ...) that produce these activations, starting from the public samples' mean.
 
     Args:
         first_layers: (n, ...) -> activations, differentiable.
         activations: (n, ...), as they were sent.
         public: (m, ...), samples of the same kind; their standard deviation is the unit of steps.
-        steps: of Adam.
-        lr: its learning rate.
-        smoothness: weight of the total variation, beside the relative error of the activations; for images only.
+        steps: number of Adam steps.
+        lr: learning rate of Adam.
+        smoothness: weight of the total variation penalty, added to the relative activation error; for images only.
     """
     level, spread = public.mean(dim=0), public.std().clamp_min(1e-12)
     scale = activations.flatten(1).square().mean(dim=1).clamp_min(1e-12)
@@ -110,13 +111,14 @@ def _total_variation(x: Tensor) -> Tensor:
 
 
 class _Standardised:
-    """Activations with mean 0 in each entry, and a common variance of 1."""
+    """A transform that centres each entry of the activations and scales them to an overall variance of 1."""
 
     def __init__(self, mean: Tensor, deviation: Tensor) -> None:
         self.mean, self.deviation = mean, deviation
 
     @classmethod
     def of(cls, activations: Tensor) -> _Standardised:
+        """Estimate the mean and standard deviation from activations (n, ...)."""
         mean = activations.mean(dim=0)
         return cls(mean, (activations - mean).square().mean().sqrt().clamp_min(1e-12))
 
@@ -125,7 +127,7 @@ class _Standardised:
 
 
 def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> nn.Module:
-    """Return a network from one activation (1, ...) to an input (1, ...): of convolutions, if both are images."""
+    """Build a network that maps an activation (1, ...) to an input (1, ...); convolutional if both are images."""
     layers: list[nn.Module]
     if activation.dim() == 4 and x.dim() == 4:
         height, length = x.shape[2:]
@@ -158,5 +160,5 @@ def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> n
 
 
 def _layer(kind: type[nn.Module], *args: Any, **settings: Any) -> nn.Module:
-    """Return a layer without initial values, which would be drawn from torch's global random state."""
+    """Create a layer without initialising its weights, which would consume torch's global random state."""
     return skip_init(kind, *args, **settings)  # type: ignore[no-any-return]

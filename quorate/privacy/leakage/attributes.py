@@ -1,7 +1,8 @@
 """Attribute inference: guess an unknown attribute of a person whose other data and label are known.
 
-The guess is the value with the lowest loss, weighted by how frequent it is. What it reveals of people who are not in
-the training data is a regularity of the population; only the rest is due to the training. So both are measured.
+The guess is the value with the lowest loss, weighted by the value's frequency. Its accuracy on people who are not in
+the training data reflects patterns in the population; only the excess is due to training. So the attack is measured on
+both members and non-members.
 
 Source: Yeom, Giacomelli, Fredrikson and Jha, "Privacy risk in machine learning: analyzing the connection to
 overfitting", CSF 2018, section IV.A.
@@ -40,23 +41,23 @@ def attribute_inference(
     party: str = "anyone with the model",
     public: Data | None = None,
 ) -> list[Finding]:
-    """Guess an attribute of members, and of others for comparison.
+    """Infer a hidden attribute of training samples from the model, and of non-members for comparison.
 
     Args:
-        parameters: (d,), of the attacked model.
-        knowledge: its recipe.
-        members: samples that it was trained on, with inputs (n, features).
-        others: samples of the same kind that it was not trained on; their values are the possible ones.
-        columns: of the inputs, which hold the attribute: one, or several for a one-hot encoding.
-        rand: of the adversary.
-        name: of the attribute, for the findings; None: its columns.
-        party: who has the model.
-        public: further samples, by which the attribute is predicted from the other columns without the model; None:
-            only the frequency of its values is known.
+        parameters: (d,), parameters of the attacked model.
+        knowledge: the recipe with which the model was trained.
+        members: samples that the model was trained on, with inputs (n, features).
+        others: samples of the same kind that it was not trained on; they define the attribute's possible values.
+        columns: indices of the input columns that hold the attribute: one, or several for a one-hot encoding.
+        rand: the adversary's random stream.
+        name: name of the attribute in the findings; None: its column indices.
+        party: the party that has the model.
+        public: further samples, used to predict the attribute from the other columns without the model; None: only the
+            frequency of its values is known.
 
     Returns:
-        The accuracy for members and for others. Chance is that of guessing without the model: by the most frequent
-        value, or with public samples, from the other columns and the label, if that is better.
+        The accuracy for members and for non-members. The chance baseline guesses without the model: the most frequent
+        value or, given public samples and if better, a prediction from the other columns and the label.
 
     Raises:
         DataError: if a column does not exist, or the attribute has fewer than 2 or more than 1,000 values.
@@ -67,14 +68,17 @@ def attribute_inference(
     if not columns or not all(0 <= column < features for column in columns):
         raise DataError(
             f"the inputs have no columns {list(columns)}: their shape is {tuple(others.x.shape)}",
-            f"columns from 0 to {features - 1}" if features else "an attribute is a column of a table",
+            f"columns from 0 to {features - 1}"
+            if features
+            else "attribute inference needs tabular inputs of shape (n, features)",
         )
     places = torch.tensor(list(columns))
     values, counts = others.x[:, places].unique(dim=0, return_counts=True)
     if not 2 <= len(values) <= _MOST_VALUES:
         raise DataError(
-            f"an attribute has 2 to {_MOST_VALUES:,} values, but columns {list(columns)} have {len(values):,}",
-            "choose a category, or round the numbers",
+            f"an attribute must have 2 to {_MOST_VALUES:,} distinct values, but columns {list(columns)} have"
+            f" {len(values):,}",
+            "choose a categorical column, or round the values",
         )
     surprise = -(counts / counts.sum()).log().double()
     frequent = values[counts.argmax()]
@@ -99,9 +103,9 @@ def attribute_inference(
 
 
 def _predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[[Data], Tensor], ...]:
-    """Return functions from samples to the logarithm of each value's probability (n, values), without the model.
+    """Fit two baselines that map samples to the log-probabilities (n, values) of the attribute, without the model.
 
-    The first one takes the other columns, by multinomial logistic regression, the second one the label as well.
+    Both are multinomial logistic regressions. The first uses the other columns, the second also the label.
     """
     kept = torch.ones(public.x.shape[1], dtype=torch.bool)
     kept[places] = False
@@ -109,12 +113,14 @@ def _predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[
     level, spread = public.x[:, kept].double().mean(0), public.x[:, kept].double().std(0).clamp_min(1e-6)
 
     def columns(samples: Data, with_label: bool) -> Tensor:
+        """Return the standardised other columns, a column of ones and, optionally, the label."""
         parts = [(samples.x[:, kept].double() - level) / spread, torch.ones(len(samples), 1, dtype=torch.float64)]
         if with_label:
             parts.append(samples.y.double().reshape(len(samples), -1))
         return torch.cat(parts, 1)
 
     def trained(with_label: bool) -> Callable[[Data], Tensor]:
+        """Fit a logistic regression on the public samples, and return its log-probability function."""
         x = columns(public, with_label)
         weights = torch.zeros(x.shape[1], len(values), dtype=torch.float64, requires_grad=True)
 

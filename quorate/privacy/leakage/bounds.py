@@ -1,4 +1,4 @@
-"""Bounds on leaked information: how well the best attack on membership or an attribute does.
+"""Bounds on leakage: how well the best possible membership or attribute inference attack can do.
 
 The success probability of membership inference is that of telling a member from another sample, if both are equally
 likely: 1/2 by guessing. With the total variation TV between what the adversary sees of a member and of another sample,
@@ -34,11 +34,11 @@ class Success:
     """A success probability of membership inference, or a bound on it, for a table or a plot.
 
     Args:
-        name: of the attack or bound.
+        name: name of the attack or bound.
         kind: "lower bound" and "upper bound" hold for the best attack.
-        value: in [0.5, 1].
-        low: end of the 95 % confidence interval; equal to `value` for a bound that needs none.
-        high: the other end.
+        value: the success probability, in [0.5, 1].
+        low: lower end of the 95 % confidence interval; equal to `value` for a bound that needs none.
+        high: upper end of the confidence interval.
     """
 
     name: str
@@ -57,15 +57,15 @@ def attack_and_bounds(
     epsilon: float | None = None,
     delta: float = 0.0,
 ) -> list[Success]:
-    """Return the measured loss threshold attack between its lower and upper bounds, in this order.
+    """Return the lower bounds, the measured success of the loss threshold attack, and the upper bounds, in order.
 
     Args:
         members: (m,), losses of training samples, none negative.
         others: (n,), losses of samples that were not used in training.
-        limit: losses above it count as this value; None: that with the best bound.
+        limit: value at which losses are clipped; None: the limit that gives the best bound.
         information: upper bound on the mutual information of a record and the parameters, in nats.
-        epsilon: of the training's differential privacy for a record.
-        delta: of the same.
+        epsilon: epsilon of the training run's record-level differential privacy.
+        delta: delta of the same guarantee.
 
     Raises:
         DataError: if a loss is negative or NaN, or there are none.
@@ -91,10 +91,10 @@ def attack_and_bounds(
 
 
 def threshold_attack(members: Tensor, others: Tensor) -> tuple[float, float]:
-    """Return the best threshold, and the success probability of "a member if and only if the loss is at most that".
+    """Return the best loss threshold, and the success probability of calling samples at or below it members.
 
-    It is measured on the samples by which the threshold was chosen, and so is never less than `gap_bound` on these. The
-    true one differs by less than the interval of `attack_and_bounds` (Dvoretzky, Kiefer and Wolfowitz, 1956).
+    The success is measured on the samples that were used to choose the threshold, so it is never less than their
+    `gap_bound`. The true value lies within the interval of `attack_and_bounds` (Dvoretzky, Kiefer and Wolfowitz, 1956).
     """
     thresholds, difference = _difference(members, others)
     best = int(difference.argmax())
@@ -104,10 +104,12 @@ def threshold_attack(members: Tensor, others: Tensor) -> tuple[float, float]:
 
 
 def generalisation_gap(members: Tensor, others: Tensor, limit: float = inf) -> float:
-    """Return the mean loss of others minus that of members; losses above a limit count as the limit."""
+    """Return the mean loss of non-members minus that of members, with losses clipped at `limit`."""
     _require_losses(members, others)
     if not limit > 0:
-        raise RecipeError(f"`limit` is the largest loss, a positive number; got {limit}", "limit = 1.0")
+        raise RecipeError(
+            f"`limit`, the value at which losses are clipped, must be positive; got {limit}", "limit = 1.0"
+        )
     return float(others.double().clamp(max=limit).mean() - members.double().clamp(max=limit).mean())
 
 
@@ -122,7 +124,7 @@ def gap_bound(members: Tensor, others: Tensor, limit: float) -> float:
 
 
 def best_limit(members: Tensor, others: Tensor) -> float:
-    """Return the limit of losses with the highest `gap_bound`; it is one of the losses, or 1 if all are 0."""
+    """Return the loss clipping limit that maximises `gap_bound`; it is one of the losses, or 1 if all are 0."""
     thresholds, difference = _difference(members, others)
     widths = thresholds.diff(prepend=thresholds.new_zeros(1))
     before = torch.cat([difference.new_zeros(1), difference[:-1]])  # from each threshold to the next, it is constant
@@ -132,7 +134,7 @@ def best_limit(members: Tensor, others: Tensor) -> float:
 
 
 def _difference(members: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
-    """Return all distinct losses, ascending, and the shares of members minus those of others with at most that loss."""
+    """Return the sorted distinct losses and, at each, the members' empirical CDF minus the non-members'."""
     _require_losses(members, others)
     members, others = members.double().sort().values, others.double().sort().values
     thresholds = torch.cat([members, others]).unique()
@@ -144,20 +146,21 @@ def _difference(members: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
 
 def _require_information(information: float) -> None:
     if not information >= 0:
-        raise RecipeError(f"mutual information is not negative; got {information}", "information = 0.1")
+        raise RecipeError(f"mutual information must not be negative; got {information}", "information = 0.1")
 
 
 def _require_privacy(epsilon: float, delta: float) -> None:
     if not epsilon >= 0 or not 0 <= delta <= 1:
         raise RecipeError(
-            f"epsilon is not negative, and delta in [0, 1]; got {epsilon} and {delta}", "epsilon = 1.0, delta = 1e-5"
+            f"epsilon must not be negative, and delta must be in [0, 1]; got {epsilon} and {delta}",
+            "epsilon = 1.0, delta = 1e-5",
         )
 
 
 def _require_losses(members: Tensor, others: Tensor) -> None:
     if not len(members) or not len(others):
         raise DataError(
-            f"the bounds compare losses of members and of others, but there are {len(members)} and {len(others)}",
+            f"the bounds need losses of both members and non-members, but got {len(members)} and {len(others)}",
             "give samples of the training data, and samples that were not used in training",
         )
     for each in (members, others):
@@ -170,7 +173,7 @@ def _require_losses(members: Tensor, others: Tensor) -> None:
 
 
 def success_of_information(information: float) -> float:
-    """Return the highest success probability of membership inference.
+    """Return the upper bound on the success probability of membership inference, given the mutual information.
 
     Args:
         information: the mutual information of a record and what the adversary sees, or an upper bound on it, in nats.
@@ -181,15 +184,15 @@ def success_of_information(information: float) -> float:
 
 
 def attribute_accuracy(information: float, values: int) -> float:
-    """Return the highest accuracy of guesses of an attribute all of whose values are equally likely.
+    """Return the upper bound on the accuracy of guessing a uniformly distributed attribute (Fano's inequality).
 
     Args:
-        information: that the adversary gains on the attribute, in nats, or an upper bound on it.
+        information: the information that the adversary gains about the attribute, or an upper bound on it, in nats.
         values: number of possible values, at least 2.
     """
     _require_information(information)
     if values < 2:
-        raise RecipeError(f"an attribute has at least 2 values; got {values}", "values = 2")
+        raise RecipeError(f"an attribute must have at least 2 values; got {values}", "values = 2")
     low, high = 0.0, 1 - 1 / values  # Fano: entropy(error) + error log(values - 1) >= log(values) - information
     for _ in range(60):
         error = (low + high) / 2
@@ -209,7 +212,7 @@ def true_positive_rate_of_privacy(epsilon: float, delta: float, false_positive_r
     """Return the highest true-positive rate at a false-positive rate under (epsilon, delta)-differential privacy."""
     _require_privacy(epsilon, delta)
     if not 0 <= false_positive_rate <= 1:
-        raise RecipeError(f"a false-positive rate is in [0, 1]; got {false_positive_rate}", "0.01")
+        raise RecipeError(f"the false-positive rate must be in [0, 1]; got {false_positive_rate}", "0.01")
     few = exp(min(epsilon, 700.0)) * false_positive_rate + delta
     many = 1 - exp(-epsilon) * (1 - delta - false_positive_rate)
     return min(1.0, few, many)
@@ -230,16 +233,16 @@ def area_of_privacy(epsilon: float, delta: float = 0.0) -> float:
 
 
 def for_records(epsilon: float, delta: float) -> tuple[float, float]:
-    """Return epsilon and delta for the change of a record, if they hold for the presence of the client that has it.
+    """Convert a client-level (epsilon, delta) guarantee into one for changing a single record.
 
-    The client's data are removed, and then others are added, so that the definition applies twice.
+    Changing a record amounts to removing the client's data and adding other data, so the guarantee applies twice.
     """
     _require_privacy(epsilon, delta)
     return 2 * epsilon, min(1.0, delta * (1 + exp(min(epsilon, 700.0))))
 
 
 def information_of_privacy(epsilon: float) -> float:
-    """Return the highest mutual information of a record and the result of an epsilon-private training.
+    """Return the upper bound on the mutual information of a record and the result of epsilon-private training.
 
     It is the largest Kullback-Leibler divergence of two distributions whose ratio is within exp(epsilon) everywhere,
     that of randomised response.
@@ -255,14 +258,15 @@ def information_of_noise(norm: float, noise: float, numel: int, releases: int = 
     9.4.
 
     Args:
-        norm: largest norm of the contribution of the data in question: of one record, client, or all.
+        norm: largest norm of the contribution of the protected data (one record, one client, or all data).
         noise: standard deviation of the noise on each entry.
-        numel: entries of a sum.
+        numel: number of entries in a sum.
         releases: number of sums; later ones may depend on earlier ones.
     """
     if norm < 0 or noise < 0 or numel < 1 or releases < 0:
         raise RecipeError(
-            f"norm, noise and releases are not negative, numel at least 1; got {norm}, {noise}, {releases}, {numel}",
+            f"`norm`, `noise` and `releases` must not be negative, and `numel` must be at least 1; got {norm}, {noise},"
+            f" {releases}, {numel}",
             "norm = 1.0, noise = 0.1, numel = 1000",
         )
     if not norm or not releases:
@@ -281,7 +285,7 @@ def leverage(x: Tensor) -> Tensor:
     """
     if x.dim() != 2 or not x.numel() or not x.isfinite().all():
         raise DataError(
-            f"the design matrix has finite entries and the shape (n, d); got {tuple(x.shape)}", "x.flatten(1)"
+            f"the design matrix must have finite entries and the shape (n, d); got {tuple(x.shape)}", "x.flatten(1)"
         )
     left, scales, _ = torch.linalg.svd(x.double(), full_matrices=False)
     kept = scales > scales[0] * max(x.shape) * torch.finfo(scales.dtype).eps
@@ -290,7 +294,7 @@ def leverage(x: Tensor) -> Tensor:
 
 
 def information_of_targets(x: Tensor) -> Tensor:
-    """Return what the solution of a linear regression reveals about each target, exactly: I(y_i; solution | X).
+    """Return the exact mutual information I(y_i; solution | X) of each target and a linear regression's solution.
 
     It is -log(1 - leverage) / 2 for targets with independent Gaussian noise of equal variance, whatever that is;
     infinite if the solution passes through the target. A ridge penalty does not change it: its solution is a linear map

@@ -1,4 +1,4 @@
-"""Comparison of recovered with true samples, beside what public samples alone would reach."""
+"""Compare recovered samples with the true ones, and compute the baseline that public samples alone would reach."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _EXACT = 60.0  # dB; no eye sees a difference
 
 
 def measure(prior: Prior) -> str:
-    """Return name and unit of the quality of samples: PSNR of images, or the share of atypical values of a table."""
+    """Return the name and unit of the reconstruction metric: PSNR for images, matched atypical values for tables."""
     return _PICTURES if prior.picture else _ROWS
 
 
@@ -34,7 +34,7 @@ def compare(recovered: Tensor, true: Tensor, prior: Prior) -> tuple[Tensor, Tens
         true: (n, ...).
 
     Returns:
-        Quality (k,), the best first, and the k recovered and true samples it belongs to, with k = min(m, n).
+        The qualities (k,), best first, and the k recovered and k true samples that they belong to, with k = min(m, n).
     """
     quality = qualities(recovered, true, prior)
     rows, columns = match(quality)
@@ -43,7 +43,7 @@ def compare(recovered: Tensor, true: Tensor, prior: Prior) -> tuple[Tensor, Tens
 
 
 def chance(true: Tensor, count: int, prior: Prior, rand: Rand) -> float:
-    """Return the best quality that guesses without any update reach.
+    """Return the baseline: the best reconstruction quality that guessing reaches without seeing any update.
 
     The guesses are the mean and the median of the public samples, or as many random public samples as an attack
     returns.
@@ -55,11 +55,12 @@ def chance(true: Tensor, count: int, prior: Prior, rand: Rand) -> float:
 
 
 def qualities(recovered: Tensor, true: Tensor, prior: Prior) -> Tensor:
-    """Return the quality (m, n) of each pair of a recovered and a true sample.
+    """Return the reconstruction quality (m, n) of each pair of a recovered and a true sample.
 
-    Most columns of a table hold what they hold for everybody. So only those count in which the recovered or the true
-    row differs from the median: the result is the share of these in which both agree, the Jaccard index. Numbers agree
-    within a tenth of their standard deviation; of two possible values, the nearer one is meant.
+    Images are compared by PSNR. In a table, most columns have the same value in almost every row. So only the columns
+    in which the recovered or the true row differs from the median count: the result is the percentage of these in which
+    both rows agree (the Jaccard index). Numeric values agree within a tenth of their standard deviation; in a binary
+    column, the nearer of the two values is taken.
 
     Source: Vero, Balunovic, Dimitrov and Vechev, "TabLeak: tabular data leakage in federated learning", ICML 2023,
     section 5, which compares with such a tolerance, but counts all columns.

@@ -17,7 +17,7 @@ from quorate.training.distance_correlation import distance_correlation as distan
 
 
 class Dependence(NamedTuple):
-    """The dependence of two samples.
+    """The result of a distance correlation test between two samples.
 
     Args:
         distance_correlation: squared and bias-corrected, at most 1; about 0 if they are independent.
@@ -34,7 +34,7 @@ def dependence(x: Tensor, z: Tensor, rand: Rand, *, permutations: int = 199) -> 
     Args:
         x: (n, ...), e.g. inputs; n is at least 4.
         z: (n, ...), e.g. the activations of a layer for them.
-        rand: of the permutations.
+        rand: random stream for the permutations.
         permutations: number of random orders of z; the smallest p-value is 1 / (permutations + 1).
 
     Raises:

@@ -1,4 +1,4 @@
-"""Words, products or other tokens of a text or table, from the gradient of an embedding layer."""
+"""Recover the tokens of a text or table (words, products, ...) from the gradient of an embedding layer."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from torch import Tensor
 
 
 def recover_tokens(gradient: Tensor) -> Tensor:
-    """Return the numbers (k,) of the tokens that occur in the samples, without their order.
+    """Return the ids (k,) of the tokens that occur in the samples, from the embedding gradient; order is lost.
 
     Only the rows of these tokens have a gradient. Where every row has one, from noise or from an output layer with the
     same weights, the norms of the rows are divided at the largest ratio between neighbours.
@@ -28,6 +28,6 @@ def recover_tokens(gradient: Tensor) -> Tensor:
 
 
 def overlap(found: Tensor, true: Tensor) -> float:
-    """Return the F1 score of a set of tokens: the harmonic mean of precision and recall, in [0, 1]."""
+    """Return the F1 score, in [0, 1], of the recovered token set against the true one."""
     right = int(torch.isin(found, true).sum())
     return 2 * right / max(1, len(found) + len(true))

@@ -1,4 +1,4 @@
-"""Feature-space hijacking: a malicious server of split learning trains the clients' layers to be its own encoder.
+"""Feature-space hijacking: a malicious split-learning server trains the clients' layers to mimic its encoder.
 
 Clients trust the derivatives that they receive. Instead of those of the task's loss, this server sends derivatives that
 make activations look like those of its encoder, for which it has a decoder. From then on, it reads the inputs of every
@@ -30,10 +30,10 @@ _MOST = 512  # public samples that a batch is compared with
 
 @dataclass(frozen=True)
 class Hijacker:
-    """What the malicious server sends.
+    """A malicious server's strategy: forged derivatives that pull the clients' activations towards its encoder's.
 
     Args:
-        target: (m, ...), activations of public samples by the server's encoder.
+        target: (m, ...), activations of public samples, computed by the server's encoder.
         length: norm of the first derivatives, relative to that of the activations.
         growth: factor by which the encoder grows; 1 for layers whose outputs are bounded.
     """
@@ -44,7 +44,7 @@ class Hijacker:
 
     @cached_property
     def _reference(self) -> tuple[Tensor, float]:
-        """The target, in multiples of its standard deviation, and its median squared distance."""
+        """The target activations divided by their standard deviation, and their median squared pairwise distance."""
         rows = self.target[:_MOST] / self._scale
         return rows, median_distance(rows)
 
@@ -54,11 +54,11 @@ class Hijacker:
         return scale
 
     def factor(self, step: int) -> float:
-        """Return how much larger than the target activations should be in a step, counted from 0."""
+        """Return the factor by which activations should exceed the target activations at a step (counted from 0)."""
         return 1 + (self.growth - 1) * min(1.0, step / _STEPS)
 
     def derivative(self, activations: Tensor, step: int) -> Tensor:
-        """Return what to send for the activations (n, ...) of a batch, n at least 2; step is counted from 0."""
+        """Return the forged derivative for a batch of activations (n, ...), n >= 2; `step` is counted from 0."""
         reference, width = self._reference
         found = (activations / (self._scale * self.factor(step))).detach().requires_grad_()
         (slope,) = torch.autograd.grad(discrepancy(found, reference, width), found)
@@ -68,18 +68,19 @@ class Hijacker:
 
 
 def rehearsed(target: Tensor, is_bounded: bool, error: Callable[[Hijacker], float]) -> Hijacker:
-    """Return the hijacker that does best against clients which the server plays itself, as it knows the recipe.
+    """Return the `Hijacker` whose settings work best against clients that the server simulates from the recipe.
 
     Derivatives that are too short don't prevail over the clients' own loss, and too long ones let training diverge.
 
     Args:
-        target: (m, ...), activations of public samples by the server's encoder.
+        target: (m, ...), activations of public samples, computed by the server's encoder.
         is_bounded: whether the clients' layers can't grow, e.g. because they end with a sigmoid.
-        error: of activations after a rehearsal; NaN if it has diverged.
+        error: function that simulates an attack and returns the error of the activations; NaN if training diverged.
     """
     growth, tried = 1.0 if is_bounded else _GROWTHS[0], dict[tuple[float, float], float]()
 
     def best(lengths: Iterable[float], growth: float) -> tuple[float, float]:
+        """Evaluate these derivative lengths, and return the best (length, growth) tried so far."""
         for length in lengths:
             found = error(Hijacker(target, length, growth))
             tried[length, growth] = found if found == found else math.inf

@@ -1,4 +1,4 @@
-"""Feature inversion: samples from the features that earlier layers, such as convolutions, have made of them."""
+"""Feature inversion: reconstruct samples from the features that earlier layers, such as convolutions, computed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.privacy.leakage.prior import Prior
 def invert_features(
     extract: Callable[[Tensor], Tensor], features: Tensor, prior: Prior, rand: Rand, steps: int = 300
 ) -> Tensor:
-    """Return samples (n, ...) with given features, by L-BFGS on their squared difference.
+    """Search for samples (n, ...) that produce the given features, minimising the squared error with L-BFGS.
 
     That is exact if there are more active features than entries of a sample. It needs no second derivative, so it is
     faster than gradient inversion, and is not hindered by ReLU.
@@ -26,9 +26,9 @@ def invert_features(
     Args:
         extract: (n, ...) -> (n, features), differentiable.
         features: (n, features), e.g. from `first_layer.recover_inputs`.
-        prior: of the samples; the search starts near its mean.
-        rand: of the starting values.
-        steps: evaluations for each sample.
+        prior: the prior over samples; the search starts near its mean.
+        rand: random stream for the starting values.
+        steps: number of function evaluations per sample.
     """
     found = list[Tensor]()
 

@@ -36,7 +36,9 @@ def discrepancy(x: Tensor, y: Tensor, width: float) -> Tensor:
         DataError: if one of them has fewer than 2 rows.
     """
     if min(len(x), len(y)) < 2:
-        raise DataError(f"a discrepancy compares at least 2 samples with 2 others; got {len(x)} and {len(y)}")
+        raise DataError(
+            f"the maximum mean discrepancy needs at least 2 samples on each side; got {len(x)} and {len(y)}"
+        )
     x, y = x.flatten(1), y.flatten(1)
 
     def kernel(a: Tensor, b: Tensor) -> Tensor:
@@ -44,6 +46,7 @@ def discrepancy(x: Tensor, y: Tensor, width: float) -> Tensor:
         return torch.stack([torch.exp(-squared / (width * each)) for each in _WIDTHS]).sum(0)
 
     def within(a: Tensor) -> Tensor:
+        """Return the mean kernel value over all pairs of different rows."""
         similar = kernel(a, a)
         return (similar.sum() - similar.diagonal().sum()) / (len(a) * (len(a) - 1))
 

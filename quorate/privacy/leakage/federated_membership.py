@@ -29,21 +29,22 @@ _FEWEST = 3  # updates of other clients that can serve as shadow models
 def attacks_on_updates(
     views: Sequence[View], knowledge: Knowledge, members: Mapping[str, Data], others: Data, rand: Rand
 ) -> list[Finding]:
-    """Attack the updates of clients, or the mean of all.
+    """Run membership inference on the clients' individual updates, or on their mean.
 
-    With fewer than three other updates in a round, as beside the mean, there are no shadow models. Then the confidence
-    is compared with that of the global model before the update.
+    With fewer than three other updates in a round (e.g. when only the mean is visible), there are no shadow models. The
+    confidence is then compared with that of the global model before the update.
 
-    Clients differ in their labels, and a model is more confident in labels that it has seen more often. That is no
-    membership, so the mean of each label is subtracted, and each of the others is tested against a client that has a
-    member of the same label. For a single client, give others with its shares of labels.
+    Clients differ in their label distributions, and a model is more confident in labels that it has seen more often.
+    This does not indicate membership, so the mean of each label is subtracted, and each non-member is tested against a
+    client that has a member with the same label. For a single client, pass non-members with that client's label
+    distribution.
 
     Args:
-        views: of one party, one for each round.
+        views: one party's views, one for each round.
         knowledge: the recipe.
-        members: training samples of clients, by the names of their updates.
+        members: the clients' training samples, keyed by the names of their updates.
         others: samples of the same kind that no client has.
-        rand: assigns the others to clients.
+        rand: random stream that assigns the non-members to clients.
 
     Returns:
         The true-positive rates at 0.1 % and at 1 % false positives, and the area under the ROC curve, over all clients.
@@ -83,7 +84,7 @@ def attacks_on_updates(
 
 
 def _without_labels(gain: Tensor, labels: Tensor) -> Tensor:
-    """Return the gain in confidence of each sample, (n,), minus the mean of its label, if the targets are classes."""
+    """Subtract from each sample's confidence gain (n,) the mean gain of its class; no-op if targets aren't classes."""
     if labels.dim() > 1 or labels.is_floating_point():
         return gain
     _, group, count = labels.unique(return_inverse=True, return_counts=True)
@@ -92,12 +93,12 @@ def _without_labels(gain: Tensor, labels: Tensor) -> Tensor:
 
 
 def _clients_with_label(labels: Tensor, owners: Tensor, others: Tensor, rand: Rand) -> Tensor:
-    """Return, for each of the others, the client of a random member with the same label; -1 if there is none.
+    """Assign each non-member to the client of a random member with the same label; -1 if there is none.
 
     Args:
         labels: (m, ...), targets of members.
-        owners: (m,), their clients.
-        others: (n, ...), targets of others; if they are no classes, the client of any random member is returned.
+        owners: (m,), client index of each member.
+        others: (n, ...), targets of the non-members; if they are not classes, any random member's client is used.
     """
     generator = rand.fold("clients").generator()
     if labels.dim() > 1 or labels.is_floating_point():

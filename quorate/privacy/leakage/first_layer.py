@@ -1,4 +1,4 @@
-"""The input of a linear layer with a bias, in closed form from the layer's gradient."""
+"""Recover the input of a linear layer with a bias from the layer's gradient, in closed form."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def recover_inputs(weight: Tensor, bias: Tensor, samples: int, low: float, high:
         bias: (neurons,), gradient of the bias.
         samples: n, number of samples.
         low: the smallest value of an input.
-        high: the largest one.
+        high: the largest value of an input.
     """
     weight, bias = weight.double(), bias.double()
     if samples == 1:  # least squares over the neurons whose entry has been sent: sparsification omits small ones

@@ -30,7 +30,7 @@ class Recovered:
     Args:
         x: (n, ...), inputs.
         y: (n, ...), targets.
-        distance: between their update and the observed one, as the attack measures it.
+        distance: distance between the samples' update and the observed one, in the attack's own metric.
     """
 
     x: Tensor
@@ -50,13 +50,13 @@ def deep_leakage(
     improved deep leakage from gradients", 2020, algorithm 1.
 
     Args:
-        model: preferably in float64: in float32, rounding ends the search early.
-        seen: the update.
+        model: the attacked model, preferably in float64: in float32, rounding ends the search early.
+        seen: the observed update.
         y: (n, ...), labels of the samples, or first guesses of real-valued targets.
-        prior: from which the search starts.
-        rand: of the starting values.
-        steps: evaluations of the difference in all.
-        starts: first guesses; a new one is tried when a search has stopped without success.
+        prior: the prior from which starting values are drawn.
+        rand: random stream for the starting values.
+        steps: total number of function evaluations.
+        starts: maximum number of starting points; a new one is tried when a search has stopped without success.
     """
     target = seen.update.to(model.dtype)
     scale, free = float(target.square().sum()) or 1.0, y.is_floating_point()
@@ -95,13 +95,14 @@ def inverting_gradients(
     federated learning?", NeurIPS 2020, equation 4 and section 5.
 
     Args:
-        model: preferably in float32.
-        seen: the update.
+        model: the attacked model, preferably in float32.
+        seen: the observed update.
         y: (n, ...), labels or real-valued targets, which are not changed.
-        prior: its bounds hold for the samples; its form decides whether they are images with a total variation.
-        rand: of the starting values.
-        steps: of Adam.
-        starts: searches side by side, vectorised where the model allows that.
+        prior: the prior over samples: it gives their value range, and says whether they are images, to which the total
+            variation applies.
+        rand: random stream for the starting values.
+        steps: number of Adam steps.
+        starts: number of parallel searches, vectorised where the model allows it.
         smoothness: weight of the total variation.
     """
     target = seen.update.to(model.dtype)

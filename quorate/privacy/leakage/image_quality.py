@@ -12,7 +12,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError
 
 HIGHEST = 144.0
-"""Decibels; a larger ratio is below the resolution of float32, 2^-24, and counts as this one."""
+"""The highest PSNR reported, in dB; larger values are beyond the resolution of float32 (2^-24) and are clamped."""
 _WINDOW, _SIGMA = 11, 1.5
 _K1, _K2 = 0.01, 0.03
 
@@ -84,29 +84,30 @@ def ssim(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
 
 
 def match(quality: Tensor) -> tuple[Tensor, Tensor]:
-    """Return which recovered sample belongs to which true one: the assignment with the largest total quality.
+    """Match recovered samples to true ones, by the assignment with the largest total quality.
 
     Recovered batches have no order. Source: Kuhn, "The Hungarian method for the assignment problem", Naval Research
     Logistics Quarterly 2, 1955.
 
     Args:
-        quality: (m, n), of each pair of a recovered and a true sample.
+        quality: (m, n), quality of each pair of a recovered and a true sample.
 
     Returns:
-        The numbers of the recovered and of the true samples, each (min(m, n),).
+        The indices of the matched recovered samples and of the matched true samples, each (min(m, n),).
     """
     rows, columns = linear_sum_assignment(quality.double().numpy(), maximize=True)
     return torch.from_numpy(rows), torch.from_numpy(columns)
 
 
 def _decibels(error: Tensor, peak: float) -> Tensor:
+    """Convert a mean squared error to PSNR in dB, clamped at `HIGHEST`."""
     return (10 * torch.log10(peak**2 / error)).nan_to_num(-math.inf, HIGHEST).clamp(max=HIGHEST)
 
 
 def _require_alike(recovered: Tensor, true: Tensor) -> None:
     if recovered.shape != true.shape:
         raise DataError(
-            f"recovered and true samples must have one shape, but have {tuple(recovered.shape)} and "
-            f"{tuple(true.shape)}",
+            f"recovered and true samples must have the same shape, but have {tuple(recovered.shape)} and"
+            f" {tuple(true.shape)}",
             "reshape the recovered ones to the true ones' shape",
         )

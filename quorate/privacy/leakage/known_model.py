@@ -1,4 +1,4 @@
-"""The model that every participant knows: gradients as differentiable functions of samples, and calls of its layers."""
+"""The adversary's copy of the model: gradients as differentiable functions of samples, and recorded layer calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Call:
 
     Args:
         weight: name of the layer's weight in the layout.
-        bias: that of its bias; None if it has none that is trained.
+        bias: name of the layer's bias; None if it has no trained bias.
         given: the input.
         returned: the output.
     """
@@ -37,7 +37,7 @@ class Call:
 
 
 class KnownModel:
-    """A task's model and loss at given parameters.
+    """The adversary's copy of a task's model and loss, at given parameters.
 
     Dropout is inactive, as an adversary can't know what it has dropped. Batch normalisation takes the moments of the
     batch, as in training.
@@ -45,7 +45,7 @@ class KnownModel:
     Args:
         knowledge: the recipe.
         parameters: (d,), with the buffers that training changes as last entries.
-        dtype: to compute in; None: that of the parameters.
+        dtype: the dtype to compute in; None: that of the parameters.
     """
 
     def __init__(self, knowledge: Knowledge, parameters: Tensor, dtype: torch.dtype | None = None) -> None:
@@ -54,7 +54,7 @@ class KnownModel:
         self.parameters = parameters[: self.layout.numel].detach().to(self.dtype)
         self.objective = _objective(knowledge).to(self.dtype).eval()
         self.fewest = 1 if self.objective.no_peek is None else MIN_SAMPLES
-        """Samples without which the loss is not defined."""
+        """Minimum number of samples for which the loss is defined."""
         self.has_batch_norm = False
         for module in self.objective.modules():
             if isinstance(module, _BATCH_NORMS):
@@ -84,7 +84,7 @@ class KnownModel:
             return apply(self.objective.model, x)  # type: ignore[no-any-return]
 
     def calls(self, kind: type[nn.Module], x: Any) -> list[Call]:
-        """Return the calls of all trained layers of a kind, in the order of a forward pass of samples.
+        """Run a forward pass, and return the recorded calls of all trained layers of type `kind`, in order.
 
         Inputs and outputs are differentiable by samples that require a gradient.
         """
@@ -92,6 +92,7 @@ class KnownModel:
         placed, found = {name for name, _, _ in self.layout.places}, list[Call]()
 
         def name_of(value: object) -> str | None:
+            """Return a parameter's name in the layout, or None if it is not in the layout."""
             name = names.get(id(value))
             return name if name in placed else None
 
@@ -110,7 +111,7 @@ class KnownModel:
 
 
 def _objective(knowledge: Knowledge) -> Objective:
-    """Return a module of the adversary's own, with the run's frozen parameters if the layout has its module."""
+    """Return a private copy of model and loss, with the run's frozen parameters if the layout holds the module."""
     module, task = knowledge.layout.module, knowledge.task
     if isinstance(module, Objective):
         return copy.deepcopy(module)

@@ -1,4 +1,4 @@
-"""Label inference in split learning: labels from the derivatives of the loss that a sample's owner sends.
+"""Label inference in split learning: recover labels from the loss derivatives that a sample's owner sends.
 
 For the cross-entropy, the derivative by a sample's outputs is its probabilities minus the one-hot label, so its
 direction is that of the label, and its norm is larger for the label that is rarer.
@@ -56,7 +56,7 @@ def cluster_labels(vectors: Tensor, known: Tensor, classes: int, *, directions: 
 
 
 def match_labels(derivative_of: Callable[[Tensor], Tensor], derivatives: Tensor, classes: int) -> Tensor:
-    """Return the label of each sample (n,) whose derivative, computed by known last layers, is the observed one.
+    """Infer labels (n,): for each sample, pick the label whose predicted derivative is closest to the observed one.
 
     Args:
         derivative_of: labels (n,) -> derivatives (n, ...) that samples with these labels would have.
@@ -71,7 +71,7 @@ def match_labels(derivative_of: Callable[[Tensor], Tensor], derivatives: Tensor,
 
 
 def _directions(vectors: Tensor) -> Tensor:
-    """Return rows (n, k) of length 1."""
+    """Flatten each sample and normalise it to length 1, giving (n, k)."""
     rows = vectors.double().flatten(1)
     found: Tensor = rows / rows.norm(dim=1, keepdim=True).clamp_min(1e-300)
     return found

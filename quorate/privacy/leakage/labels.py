@@ -1,4 +1,4 @@
-"""Labels of samples from the gradient of a classifier's last bias.
+"""Recover the labels of samples from the gradient of a classifier's last bias.
 
 For the cross-entropy, that gradient is the mean over the samples of softmax(output) minus the one-hot label.
 """
@@ -15,7 +15,7 @@ from quorate.privacy.leakage.known_model import KnownModel
 
 
 def last_bias(model: KnownModel, x: Tensor, y: Tensor) -> str | None:
-    """Return the name of the bias whose gradient shows the labels; None if there is none.
+    """Return the name of the output bias whose gradient reveals the labels; None if there is none.
 
     That is decided on public samples: only for a bias of logits under the cross-entropy, the gradient has this form.
 
@@ -40,7 +40,7 @@ def last_bias(model: KnownModel, x: Tensor, y: Tensor) -> str | None:
 def recover_labels(
     models: Sequence[tuple[KnownModel, float]], bias: Tensor, count: int, x: Tensor, y: Tensor
 ) -> Tensor:
-    """Return the recovered labels (count,), sorted.
+    """Recover a batch's labels (count,), sorted, from the gradient of the last bias.
 
     One label is exact: only its entry is negative. For more, the mean of the softmax is unknown. It is taken from
     public samples of each class, and the shares of the classes solve linear equations, without negative shares.
@@ -50,7 +50,7 @@ def recover_labels(
     from gradients in federated learning", PoPETs 2022(2), section 4, for counts with auxiliary knowledge.
 
     Args:
-        models: at known parameters, each with the share of the local steps for which it stands.
+        models: pairs of a model at known parameters and the fraction of the local steps that it represents.
         bias: (classes,), the mean gradient of the last bias.
         count: number of labels.
         x: (m, ...), public samples.
@@ -70,7 +70,7 @@ def recover_labels(
 
 
 def apportion(shares: Tensor, count: int) -> Tensor:
-    """Round shares (classes,) to whole numbers that sum to a count, by the method of the largest remainder."""
+    """Round class proportions (classes,) to integers that sum to `count`, by the largest remainder method."""
     exact = shares * (count / shares.sum()) if float(shares.sum()) > 0 else torch.full_like(shares, count / len(shares))
     whole = exact.floor().long()
     missing = count - int(whole.sum())

@@ -20,7 +20,7 @@ from quorate.privacy.leakage.sample_losses import adversary_training, confidence
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
 from quorate.tasks import Data
 
-_PRIOR = 16  # models by which the mean variance of all samples counts in the variance of each
+_PRIOR = 16  # weight, in shadow models, of the pooled variance in each sample's variance estimate
 FALSE_POSITIVE_RATES = (0.001, 0.01)
 
 
@@ -35,19 +35,19 @@ def attacks(
     party: str = "anyone with the model",
     start: Tensor | None = None,
 ) -> list[Finding]:
-    """Attack a trained model by the loss threshold and by LiRA.
+    """Run two membership inference attacks on a trained model: the loss threshold and LiRA.
 
     The adversary has all samples, and guesses which are members. Shadow models are trained on half of them, so these
     should be about twice as many as the model's training data.
 
     Args:
-        parameters: (d,), of the attacked model.
-        knowledge: its recipe; `epochs` are those of the whole training.
-        members: samples that it was trained on.
+        parameters: (d,), parameters of the attacked model.
+        knowledge: the model's recipe; `epochs` counts the whole training run.
+        members: samples that the model was trained on.
         others: samples of the same kind that it was not trained on.
-        rand: for the shadow models.
+        rand: random stream for the shadow models.
         shadows: number of shadow models, even; 0: no LiRA.
-        party: who has the model.
+        party: the party that has the model.
         start: (d,), the initial parameters, if the adversary knows them.
 
     Returns:
@@ -75,8 +75,8 @@ def likelihood_ratio(losses: Tensor, shadows: ShadowLosses) -> Tensor:
     of both kinds get 0.
 
     Args:
-        losses: (n,), of the attacked model.
-        shadows: of its shadow models.
+        losses: (n,), per-sample losses of the attacked model.
+        shadows: per-sample losses of the shadow models.
     """
     seen, known = confidence(losses), confidence(shadows.losses)
     inside, outside = (_log_density(seen, known, group) for group in (shadows.trained, ~shadows.trained))
@@ -85,7 +85,7 @@ def likelihood_ratio(losses: Tensor, shadows: ShadowLosses) -> Tensor:
 
 
 def _log_density(values: Tensor, known: Tensor, group: Tensor) -> Tensor:
-    """Return the logarithm of each sample's normal density at a value, up to a constant."""
+    """Return each value's log-density, up to a constant, under a Gaussian fitted to a group of shadow models."""
     mean, variance = moments(known, group)
     return -((values - mean).square() / variance + variance.log()) / 2
 
@@ -95,7 +95,7 @@ def moments(known: Tensor, group: Tensor) -> tuple[Tensor, Tensor]:
 
     Args:
         known: (k, n), confidences of k models.
-        group: (k, n), which of them count for a sample.
+        group: (k, n), mask of the models that count for each sample.
     """
     count = group.sum(0)
     mean = (known * group).sum(0) / count.clamp(min=1)
@@ -107,14 +107,14 @@ def moments(known: Tensor, group: Tensor) -> tuple[Tensor, Tensor]:
 def findings(
     attack: str, party: str, scores: Tensor, members: int, target: str = "membership of a training sample"
 ) -> list[Finding]:
-    """Return how well scores tell members from others.
+    """Return findings on how well scores separate members from non-members: TPR at low FPRs, and AUC.
 
     Args:
-        attack: its name.
-        party: who carries it out.
+        attack: name of the attack.
+        party: the party that carries out the attack.
         scores: (n,), the higher, the more likely a member.
-        members: how many of the first samples are members.
-        target: what the attack aims at.
+        members: number of members; they come first in `scores`.
+        target: description of the information under attack.
     """
     inside, outside = scores[:members], scores[members:]
     measured: list[tuple[str, Rate, float]] = [
@@ -129,19 +129,20 @@ def findings(
 
 
 def joined(*parts: Data) -> Data:
-    """Return all samples, in this order.
+    """Concatenate in-memory data sets, in the given order.
 
     Raises:
         DataError: if a part is empty or not in memory, or samples differ in shape.
     """
     if not all(part.in_memory for part in parts):
         raise DataError(
-            "the attack needs samples in memory, but these are read one by one",
+            "the attack needs samples in memory, but this data set loads them one by one",
             "take some of them: `Data(*data.take(torch.arange(1000), rand))`",
         )
     if not all(len(part) for part in parts):
         raise DataError(
-            f"members and others are at least one sample each; got {' and '.join(str(len(part)) for part in parts)}",
+            "members and non-members need at least one sample each; got"
+            f" {' and '.join(str(len(part)) for part in parts)}",
             "give samples of the training data, and samples that were not used in training",
         )
     shapes = {(tuple(part.x.shape[1:]), tuple(part.y.shape[1:])) for part in parts}

@@ -9,23 +9,23 @@ import torch
 from torch import Tensor
 
 _SCALE = 1e6
-"""Of the function: torch ignores curvature below 1e-10, which would end a search near a minimum of 0 early."""
+"""Scale factor of the objective: torch ignores curvature below 1e-10, which would end a search near 0 early."""
 _HISTORY = 200  # steps from which L-BFGS estimates the curvature
 
 
 def minimise(function: Callable[[], Tensor], variables: Sequence[Tensor], steps: int) -> tuple[float, int]:
-    """Minimise a function of variables, which are changed in place.
+    """Minimise a function with L-BFGS, updating the variables in place.
 
     Source: Liu and Nocedal, "On the limited memory BFGS method for large scale optimization", Mathematical Programming
     45, 1989, with a line search for the strong Wolfe conditions.
 
     Args:
-        function: returns a scalar.
-        variables: that require a gradient.
-        steps: the most evaluations, up to those of the last line search.
+        function: the objective; it returns a scalar.
+        variables: the tensors to optimise; they must require a gradient.
+        steps: maximum number of evaluations; the last line search may exceed it.
 
     Returns:
-        The value at the end, infinite if it is not a number, and the number of evaluations.
+        The final value (infinite if it is NaN), and the number of evaluations.
     """
     used = 0
     optimizer = torch.optim.LBFGS(

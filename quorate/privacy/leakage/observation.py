@@ -17,7 +17,7 @@ _GROUP = re.compile(r"([1-9]\d*) \w+$")  # the name of a mean
 
 @dataclass(frozen=True)
 class Observation:
-    """An update from local steps of gradient descent.
+    """An observed update, with the settings of the local gradient descent that produced it.
 
     Two models of several steps exist. Simulating them is right for any learning rate, but costs as many gradients a
     trial. The average gradient, that is, all steps taken at the first parameters, is right while the parameters hardly
@@ -30,11 +30,11 @@ class Observation:
 
     Args:
         update: (d,), the parameters before minus those after it, without buffers.
-        samples: n, on which it was computed.
+        samples: n, the number of samples on which the update was computed.
         lr: learning rate.
         steps: number of local steps.
-        batch: samples of a step.
-        simulated: whether `predicted` simulates the steps; else it takes the average gradient.
+        batch: batch size of a local step.
+        simulated: whether `predict_update` simulates the steps; else it takes the average gradient.
         sent: (d,), 1 for entries that were sent, 0 for those that sparsification has omitted, or that the party does
             not see; None: all were sent.
 
@@ -53,19 +53,22 @@ class Observation:
     def __post_init__(self) -> None:
         for name, value in (("samples", self.samples), ("steps", self.steps), ("batch", self.batch)):
             if value is not None and value < 1:
-                raise RecipeError(f"`{name}` of an observed update is at least 1; got {value}", f"{name} = 1")
+                raise RecipeError(f"`{name}` of an observed update must be at least 1; got {value}", f"{name} = 1")
         if not 0 < self.lr < math.inf:
-            raise RecipeError(f"`lr`, the learning rate of an observed update, is above 0; got {self.lr}", "lr = 0.1")
+            raise RecipeError(
+                f"`lr`, the learning rate of an observed update, must be above 0; got {self.lr}", "lr = 0.1"
+            )
 
     @classmethod
     def of(cls, view: View, knowledge: Knowledge, name: str, samples: int) -> Observation:
-        """Return the update of this name in a view.
+        """Build the observation of the update called `name` in a view.
 
-        A visible number of `steps` replaces the recipe's, and `factor` is one of the learning rate. A mean of clients,
-        such as "10 clients", counts as one client with all samples and as many steps as each has on average.
+        If the view shows `steps`, that replaces the recipe's number; if it shows `factor`, that multiplies the learning
+        rate. A mean of clients, such as "10 clients", counts as one client with all samples and the clients' average
+        number of steps.
 
         Args:
-            samples: n, on which the update was computed.
+            samples: n, the number of samples on which the update was computed.
         """
         numbers, group = view.numbers.get(name, {}), _GROUP.match(name)
         clients = int(group[1]) if group else 1
@@ -83,7 +86,7 @@ class Observation:
         return gradient - model.objective.l2 * model.parameters if model.objective.l2 else gradient
 
     def predicted(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
-        """Return the update (d,) that would have been received for samples, differentiable by them.
+        """Return the update (d,) that these samples would have produced, differentiable with respect to them.
 
         Every epoch takes the samples in their order, as an adversary does not know how they were shuffled.
         """
@@ -91,6 +94,7 @@ class Observation:
         return update if self.sent is None else update * self.sent
 
     def _computed(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
+        """Compute the update (d,) for these samples, before masking the entries that were not sent."""
         if self.steps == 1 or not self.simulated:
             return self.lr * self.steps * model.gradient(model.parameters, x, y)
         size = self.batch or len(x)
@@ -101,7 +105,7 @@ class Observation:
         return model.parameters - parameters
 
     def without_omitted(self, model: KnownModel, x: Tensor, y: Tensor) -> Observation:
-        """Return the observation with `sent`, if that is not known and the update is sparser than gradients are.
+        """Return the observation with `sent` set to the non-zero entries, if it is unknown and the update looks sparse.
 
         Args:
             x: (1, ...), a public sample.
@@ -114,5 +118,5 @@ class Observation:
         return replace(self, sent=(self.update != 0).to(self.update.dtype)) if sparse else self
 
     def averaged(self) -> Observation:
-        """Return the observation with `predicted` by the average gradient."""
+        """Return a copy that predicts updates from the average gradient instead of simulating the local steps."""
         return replace(self, simulated=False)

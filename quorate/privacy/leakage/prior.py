@@ -1,4 +1,4 @@
-"""Prior knowledge about private samples, from public ones of the same kind: their moments, bounds and form."""
+"""The adversary's prior about private samples: moments, value range and shape of public samples of the same kind."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class Prior:
     Args:
         x: (m, ...), public inputs.
         y: (m, ...), their targets.
-        mean: (...), of the inputs.
+        mean: (...), the mean of the inputs.
         std: (...), the standard deviation of each entry.
         low: the smallest value of an entry.
-        high: the largest one.
+        high: the largest value of an entry.
     """
 
     x: Tensor
@@ -33,7 +33,7 @@ class Prior:
 
     @classmethod
     def of(cls, x: Tensor, y: Tensor) -> Prior:
-        """Return the prior of public samples (m, ...)."""
+        """Compute the prior from public inputs (m, ...) and their targets."""
         values = x.double()
         return cls(x, y, values.mean(0), values.std(0, correction=0), float(values.min()), float(values.max()))
 
@@ -44,7 +44,7 @@ class Prior:
 
     @property
     def picture(self) -> tuple[int, int, int] | None:
-        """Channels, height and width of samples that are images; None for others.
+        """The shape (channels, height, width) if the samples are images; None otherwise.
 
         Rows of 64 values or more that fill a square, such as the 784 of MNIST, count as images.
         """
@@ -55,6 +55,6 @@ class Prior:
         return (1, side, side) if len(shape) == 1 and side >= 8 and side**2 == shape.numel() else None
 
     def draw(self, *count: int, rand: Rand) -> Tensor:
-        """Draw normal starting values (*count, ...) of the mean and standard deviation of the public samples."""
+        """Draw Gaussian starting values (*count, ...) with the mean and standard deviation of the public samples."""
         noise = torch.randn(*count, *self.mean.shape, generator=rand.generator(), dtype=torch.float64)
         return self.mean + noise * self.std.mean()

@@ -33,24 +33,25 @@ _KINKED = (nn.ReLU, nn.LeakyReLU, nn.MaxPool1d, nn.MaxPool2d)  # layers that hin
 _ITERATIONS = 100  # of a search, for which the budget must suffice if all local steps are simulated
 
 Truth = Mapping[str, Data | tuple[Any, Tensor]]
-"""The samples (x, y) of updates, by their names in `View.updates`."""
+"""The true samples (x, y) behind each update, keyed by the update's name in `View.updates`."""
 
 
 def attacks(view: View, knowledge: Knowledge, truth: Truth, rand: Rand, steps: int = 300) -> list[Finding]:
-    """Attack the updates of a view whose true samples are given, by all attacks that fit the model.
+    """Run every reconstruction attack that fits the model on the updates whose true samples are given.
 
-    Labels need a last linear layer with a bias under the cross-entropy, tokens an embedding layer, the closed form a
-    linear layer with a bias, gradient inversion real-valued inputs and a model that can be differentiated twice. After
-    an attack that has recovered a sample completely, slower ones are omitted. Of the true samples, attacks know the
-    number. DLG is omitted for models with ReLU or max pooling. An update that is not finite shows nothing.
+    Label recovery needs a final linear layer with a bias under the cross-entropy; token recovery needs an embedding
+    layer; the closed form needs a linear layer with a bias; gradient inversion needs real-valued inputs and a twice
+    differentiable model. Once an attack has recovered a sample exactly, slower attacks are skipped. Attacks know only
+    the number of true samples. DLG is skipped for models with ReLU or max pooling. Updates that are not finite are
+    skipped.
 
-    A finding about images or rows of a table is that of the best recovered sample of an update: what the person who is
-    hit hardest has lost. It is a lower bound, as stronger attacks may exist.
+    A finding about images or table rows reports the best recovered sample of an update, i.e. the loss of the worst
+    affected person. It is a lower bound, as stronger attacks may exist.
 
     Args:
-        truth: samples by the names of updates.
-        rand: of starting values; equal ones give equal findings.
-        steps: gradients that an iterative attack may compute.
+        truth: the true samples, keyed by update name.
+        rand: random stream for the starting values; the same stream gives the same findings.
+        steps: number of gradients that an iterative attack may compute.
 
     Raises:
         RecipeError: if the view has no update of a name in `truth`.
@@ -78,7 +79,7 @@ def attacks(view: View, knowledge: Knowledge, truth: Truth, rand: Rand, steps: i
 
 @dataclass(frozen=True)
 class _Target:
-    """What an attack on one update starts from."""
+    """The inputs of the attacks on one update: the observation, the known model, public samples and the budget."""
 
     view: View
     knowledge: Knowledge
@@ -100,11 +101,12 @@ class _Target:
         return visible is None or bool(self.model.layout.views(visible[: self.model.layout.numel])[name].any())
 
     def finding(self, attack: str, what: str, measure: str, value: float, chance: float) -> Finding:
+        """Build a `Finding` about this update's sender."""
         return Finding(attack, self.view.party, f"{what} of {self.who}", measure, value, chance)
 
 
 def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
-    """Return labels or guesses of real-valued targets, in the shape of the true ones, and the finding about labels."""
+    """Recover the labels (or guess real-valued targets); return them in the true shape, with the findings on labels."""
     if true.is_floating_point():
         return target.y.mean(0, keepdim=True).expand_as(true).clone(), []
     count, public = true.numel(), target.y.reshape(-1)
@@ -116,6 +118,7 @@ def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
         return torch.repeat_interleave(torch.arange(classes), frequent).view_as(true), []
 
     def correct(guess: Tensor) -> float:
+        """Return the percentage of the true labels that the guessed per-class counts account for."""
         return 100 * float(torch.minimum(guess, torch.bincount(true.reshape(-1), minlength=classes)).sum()) / count
 
     models = [(target.model, 1 / target.seen.steps)]
@@ -130,7 +133,7 @@ def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
 
 
 def _tokens(target: _Target, x: Any) -> Iterator[Finding]:
-    """Attack each embedding layer with an input of its own."""
+    """Recover tokens from the embedding gradients; yield one finding for each distinct embedding input."""
     calls = target.model.calls(nn.Embedding, x)
     public = target.model.calls(nn.Embedding, target.x) if calls else []
     different = list[int]()  # of several layers with one input, the one with the longest vectors gives the name
@@ -149,11 +152,12 @@ def _tokens(target: _Target, x: Any) -> Iterator[Finding]:
 
 
 def _samples(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
-    """Search for the inputs, by fast attacks first."""
+    """Try to reconstruct the input samples, fastest attack first, and yield a finding for each attack."""
     prior, count = Prior.of(target.x, target.y), min(len(x), _MOST)
     compared = x[:: -(-len(x) // _PUBLIC)]
 
     def finding(attack: str, recovered: Tensor) -> Finding:
+        """Compare an attack's recovered samples with the true ones, and return the finding for the best match."""
         recovered = recovered.detach().to(x.dtype).clamp(prior.low, prior.high)
         quality, *pairs = compare(recovered, compared, prior)
         guessing = chance(compared, len(recovered), prior, target.rand.fold("chance"))
@@ -190,7 +194,9 @@ def _samples(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
 
 
 def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
-    """Return weight and bias of the first linear layer for whole samples, and whether its inputs are the samples."""
+    """Find the first visible linear layer with a bias and one input row per sample. Return the names of its weight and
+    bias and whether its input is the raw sample, or None.
+    """
     for call in target.model.calls(nn.Linear, x):
         if call.bias is not None and call.given.dim() == 2 and len(call.given) == 1 and target.sees(call.weight):
             return call.weight, call.bias, torch.equal(call.given.flatten(), x.flatten())
@@ -198,7 +204,9 @@ def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
 
 
 def _closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool) -> tuple[str, Tensor]:
-    """Return the name of the attack, and the samples that the linear layer shows, through earlier layers if need be."""
+    """Recover samples from a linear layer's gradient, inverting earlier layers if needed; also return the attack's
+    name.
+    """
     gradients = target.gradient(weight), target.gradient(bias)
     if direct:
         return "closed form", recover_inputs(*gradients, count, prior.low, prior.high).view(-1, *prior.mean.shape)
@@ -206,6 +214,7 @@ def _closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: s
         return "", torch.empty(0)
 
     def extract(x: Tensor) -> Tensor:
+        """Return the features that the earlier layers pass to the attacked linear layer."""
         return next(call.given for call in target.model.calls(nn.Linear, x) if call.weight == weight)
 
     shown = extract(target.x[:_MOST])
@@ -215,7 +224,7 @@ def _closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: s
 
 
 def _twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
-    """Return whether the gradient of a sample can be differentiated by the sample."""
+    """Return whether the model's gradient can be differentiated with respect to the input sample."""
     x = x.to(model.dtype).clone().requires_grad_()
     try:
         return bool(torch.autograd.grad(model.gradient(model.parameters, x, y).sum(), x)[0].isfinite().all())
@@ -224,7 +233,7 @@ def _twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
 
 
 def _first(x: Any, count: int) -> Any:
-    """Return the first inputs of a tensor, or of several in a tuple or mapping."""
+    """Return the first `count` rows of a tensor, or of each tensor in a tuple or mapping."""
     if isinstance(x, Mapping):
         return {name: part[:count] for name, part in x.items()}
     return tuple(part[:count] for part in x) if isinstance(x, tuple) else x[:count]

@@ -26,16 +26,16 @@ class Rate(NamedTuple):
 
 
 def true_positive_rate(members: Tensor, others: Tensor, false_positive_rate: float) -> Rate:
-    """Return the share of members that an attack finds while it takes at most a given share of the others for members.
+    """Return an attack's true-positive rate at a given false-positive rate, with its confidence interval.
 
-    The interval assumes independent scores, but no distribution. It covers two errors: that of the share of members
-    above a threshold (Clopper and Pearson, 1934), and that of the threshold, an order statistic of the others' scores.
-    So it is wide if there are few others: below about 4 / `false_positive_rate`, its lower end is 0.
+    The interval assumes independent scores, but no distribution. It covers two errors: that of the fraction of members
+    above a threshold (Clopper and Pearson, 1934), and that of the threshold, an order statistic of the non-members'
+    scores. So it is wide if there are few non-members: below about 4 / `false_positive_rate`, its lower end is 0.
 
     Args:
-        members: (m,), scores; the higher, the more likely a member.
+        members: (m,), scores of training samples; the higher, the more likely a member.
         others: (n,), scores of samples that were not used in training.
-        false_positive_rate: in (0, 1).
+        false_positive_rate: the highest allowed fraction of non-members taken for members, in (0, 1).
 
     Raises:
         DataError: if a score is NaN, or there are none.
@@ -60,7 +60,7 @@ def true_positive_rate(members: Tensor, others: Tensor, false_positive_rate: flo
 
 
 def clopper_pearson(successes: int, trials: int, error: float = 1 - _CONFIDENCE) -> Rate:
-    """Return a share with its exact confidence interval, which misses the true one with probability `error` at most."""
+    """Return a success rate with its exact confidence interval, which misses with probability at most `error`."""
     from scipy.special import betaincinv
 
     low = float(betaincinv(successes, trials - successes + 1, error / 2)) if successes else 0.0
@@ -69,7 +69,7 @@ def clopper_pearson(successes: int, trials: int, error: float = 1 - _CONFIDENCE)
 
 
 def area_under_curve(members: Tensor, others: Tensor) -> Rate:
-    """Return the probability that a member has a higher score than another sample; ties count half.
+    """Return the ROC AUC: the probability that a member scores higher than a non-member; ties count half.
 
     Source of the interval: DeLong, DeLong and Clarke-Pearson, Biometrics 44, 1988.
 
@@ -90,17 +90,17 @@ def area_under_curve(members: Tensor, others: Tensor) -> Rate:
 
 
 def _share_below(values: Tensor, reference: Tensor) -> Tensor:
-    """Return, for each value, the share of the reference that is lower; ties count half."""
+    """Return, for each value, the fraction of the reference values that are lower; ties count half."""
     ranked = reference.sort().values
     lower, upper = torch.searchsorted(ranked, values), torch.searchsorted(ranked, values, right=True)
     return (lower + upper).double() / (2 * len(reference))
 
 
 def _require_scores(members: Tensor, others: Tensor) -> None:
-    """Refuse empty or undefined scores."""
+    """Raise `DataError` if either set of scores is empty or contains NaN."""
     if not len(members) or not len(others):
         raise DataError(
-            f"an attack is measured on members and on others, but there are {len(members)} and {len(others)}",
+            f"evaluating an attack needs both members and non-members, but got {len(members)} and {len(others)}",
             "give samples of the training data, and samples that were not used in training",
         )
     if members.isnan().any() or others.isnan().any():

@@ -1,4 +1,4 @@
-"""The loss of each sample by itself, which attacks on membership and attributes compare."""
+"""Per-sample losses, which membership and attribute inference attacks compare."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from quorate.training.training import Training
 
 
 def adversary_training(knowledge: Knowledge, data: Data, rand: Rand) -> Training:
-    """Return the recipe's model and loss, prepared for the adversary's own samples.
+    """Build a `Training` with the recipe's model and loss on the adversary's own samples.
 
     Raises:
         DataError: if the samples are not in memory.
     """
     if not data.in_memory:
         raise DataError(
-            "the attack needs samples in memory, but these are read one by one",
+            "the attack needs samples in memory, but this data set loads them one by one",
             "take some of them: `Data(*data.take(torch.arange(1000), rand))`",
         )
     return Training(replace(knowledge.task, train=data), iid, 1, rand)
@@ -43,7 +43,8 @@ def losses_of(training: Training, parameters: Tensor, data: Data) -> Tensor:
     """
     if parameters.shape != (training.layout.numel,):
         raise DataError(
-            f"the model has {training.layout.numel} parameters, but those given are {tuple(parameters.shape)}",
+            f"the model has {training.layout.numel} parameters, but the given vector has shape"
+            f" {tuple(parameters.shape)}",
             "give the parameters and the recipe of the same run",
         )
     outputs, y, loss = training.outputs(parameters, data.x).detach(), data.y.cpu(), training.task.loss

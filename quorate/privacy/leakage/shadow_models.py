@@ -20,7 +20,7 @@ from quorate.training.ensemble import Sgd, train_ensemble
 
 
 class ShadowLosses(NamedTuple):
-    """What k shadow models show of n samples.
+    """The losses of k shadow models on n samples, and which model was trained on which sample.
 
     Args:
         losses: (k, n), float64.
@@ -35,11 +35,11 @@ class ShadowLosses(NamedTuple):
 def shadow_losses(
     knowledge: Knowledge, samples: Data, rand: Rand, count: int, start: Tensor | None = None
 ) -> ShadowLosses:
-    """Train shadow models at once, and return the losses of all samples.
+    """Train shadow models as one vectorised ensemble, and return each model's loss on each sample.
 
     Args:
         knowledge: the recipe, by which the shadow models are trained for `epochs`.
-        samples: each model is trained on half of them.
+        samples: the candidate samples; each model is trained on half of them.
         count: k, an even number: the second model of a pair gets the samples that the first one lacks.
         start: (d,), initial parameters; None: each model draws its own.
 
@@ -47,7 +47,7 @@ def shadow_losses(
         RecipeError: if the count is odd or less than 4, or there are fewer than 2 samples.
     """
     if count < 4 or count % 2:
-        raise RecipeError(f"the number of shadow models is even and at least 4; got {count}", "shadows = 64")
+        raise RecipeError(f"the number of shadow models must be even and at least 4; got {count}", "shadows = 64")
     if len(samples) < 2:
         raise RecipeError(f"shadow models need at least 2 samples; got {len(samples)}", "give more samples")
     training = adversary_training(knowledge, samples, rand)

@@ -24,13 +24,13 @@ _SEARCHED = 32  # samples that a search is run for; a decoder takes all
 
 @dataclass(frozen=True)
 class CutView:
-    """What the server sees of some batches, as one.
+    """The tensors that a split-learning server sees at the cut, concatenated over several batches.
 
     Args:
-        activations: (n, ...), of the clients' first layers, as they arrive.
+        activations: (n, ...), outputs of the clients' first layers, as the server receives them.
         labels: (n, ...), if they are sent.
-        outputs: (n, ...), of the server's layers, which it returns if labels stay with the clients.
-        derivatives: (n, ...), of the loss by these outputs.
+        outputs: (n, ...), outputs of the server's layers, which it sends back if the clients keep their labels.
+        derivatives: (n, ...), derivatives of the loss with respect to these outputs.
     """
 
     activations: Tensor
@@ -39,7 +39,7 @@ class CutView:
     derivatives: Tensor | None = None
 
     def first(self, count: int) -> CutView:
-        """Return the view of the first samples."""
+        """Return the view restricted to the first `count` samples."""
         parts = (self.activations, self.labels, self.outputs, self.derivatives)
         return CutView(*(None if part is None else part[:count] for part in parts))  # type: ignore[arg-type]
 
@@ -47,13 +47,15 @@ class CutView:
 def of_samples(
     attack: str, party: str, when: str, recovered: Tensor, true: Tensor, prior: Prior, most: int = 256
 ) -> list[Finding]:
-    """Return a finding for each sample. Guessing is the mean, the median or another sample, whichever is best.
+    """Compare each recovered sample with its true sample, and return one finding per sample.
+
+    The chance baseline is the mean, the median or another public sample, whichever is best.
 
     Args:
-        when: of which batches the samples are, e.g. "first batch".
-        recovered: (m, ...), of the first samples, in their order.
-        true: (n, ...).
-        most: samples that are compared.
+        when: label of the batches that the samples come from, e.g. "first batch".
+        recovered: (m, ...), reconstructions of the first m samples, in the same order.
+        true: (n, ...), the true samples.
+        most: maximum number of samples to compare.
     """
     recovered = recovered[:most].to(true.dtype).nan_to_num().clamp(prior.low, prior.high)
     true = true[: len(recovered)]
@@ -89,13 +91,13 @@ def inversion(
     steps: int,
     party: str = "server",
 ) -> list[Finding]:
-    """Invert activations by a decoder, and by a search with total variation.
+    """Reconstruct inputs from activations with a decoder and with a total-variation search; return the findings.
 
     Args:
         layers: (n, ...) -> activations, the clients' first layers as far as the party knows them.
         decode: activations -> (n, ...), trained on these layers.
         true: (n, ...), the inputs.
-        steps: of the search; 0 omits it.
+        steps: number of search steps; 0 skips the search.
     """
     found = of_samples("decoder", party, when, decode(view.activations), true, prior)
     if not steps:
@@ -104,6 +106,7 @@ def inversion(
     form = prior.picture or shape
 
     def of_pictures(x: Tensor) -> Tensor:
+        """Reshape images to the model's input shape, and apply the clients' layers."""
         return layers(x.reshape(-1, *shape))
 
     public = prior.x.reshape(-1, *form)
@@ -119,21 +122,23 @@ def labels(
     derivative_of: Callable[[Tensor, Tensor], Tensor] | None = None,
     public: Tensor | None = None,
 ) -> list[Finding]:
-    """Infer labels, or state that they are sent.
+    """Run the label inference attacks and return their findings, or report that labels are sent in the clear.
 
-    The adversary is assumed to know one sample of each class; these don't count.
+    The adversary is assumed to know one sample of each class; these samples are not scored.
 
     Args:
-        true: (n, ...), labels.
-        classes: their number; 0 for numbers and sequences, which are not guessed.
-        derivative_of: (outputs, labels) -> derivatives, by the clients' last layers as far as the server knows them.
-        public: (m, ...), labels of public samples, whose most frequent one is guessed; None: that of the batches.
+        true: (n, ...), the true labels.
+        classes: number of classes; 0 for numeric and sequence targets, which are not attacked.
+        derivative_of: (outputs, labels) -> derivatives, using the clients' last layers as far as the server knows them.
+        public: (m, ...), labels of public samples, whose majority class is the baseline; None: the batches' majority
+            class.
     """
     _, counts = true.unique(dim=0, return_counts=True)
     known_labels, frequency = (true if public is None else public).unique(dim=0, return_counts=True)
     guessed, whole = true == known_labels[frequency.argmax()], torch.ones(len(true), dtype=torch.bool)
 
     def finding(attack: str, right: Tensor, counted: Tensor = whole) -> Finding:
+        """Return a finding with the percentage of correct labels among the counted samples, and the baseline."""
         value, guessing = (100 * float(each[counted].double().mean()) for each in (right, guessed))
         return Finding(attack, "server", f"labels of the {when}", "correct labels, %", value, guessing)
 
@@ -169,7 +174,7 @@ def labels(
 def _two_labels(
     derivatives: Tensor, true: Tensor, rare: int, known: Tensor, counted: Tensor, when: str
 ) -> list[Finding]:
-    """Return how well norm and direction of derivatives tell two labels apart."""
+    """Return the AUC with which the norm and the direction of the derivatives separate two classes."""
     scores = {
         "norm of derivatives": norm_scores(derivatives),
         "direction of derivatives": direction_scores(derivatives, derivatives[known[rare]]),
@@ -184,11 +189,11 @@ def _two_labels(
 def hijacked(
     decode: Callable[[Tensor], Tensor], view: CutView, true: Tensor, prior: Prior, factor: float
 ) -> list[Finding]:
-    """Return what a malicious server reads of the last batches, after it has pulled the clients' layers to its encoder.
+    """Decode the last batches' activations after feature-space hijacking, and return a finding for each sample.
 
     Args:
         decode: activations of the server's encoder -> inputs.
-        factor: by which the encoder has grown.
+        factor: the factor by which the encoder's outputs have been scaled up.
     """
     recovered = decode(view.activations / factor)
     return of_samples("feature-space hijacking", "malicious server", "last batches", recovered, true, prior)

@@ -33,17 +33,18 @@ def train_surrogate(
     weight: float = 10.0,
     lr: float = 1e-3,
 ) -> Tensor:
-    """Return parameters (k,) with which the layers make of public samples what the clients' layers make of theirs.
+    """Train surrogate parameters (k,) whose activations on public samples are distributed like the observed ones.
 
     Args:
         layers: (parameters (k,), inputs (n, ...)) -> activations (n, ...), differentiable.
         start: (k,), the clients' initial parameters.
         public: inputs (m, ...) and targets (m, ...).
         activations: (n, ...), observed.
-        rand: of the batches.
-        loss: (activations, targets) -> scalar, by the server's own layers; None: only distributions are compared.
-        steps: of Adam.
-        weight: of the discrepancy of distributions, beside the loss.
+        rand: random stream for drawing batches.
+        loss: (activations, targets) -> scalar, computed with the server's own layers; None: only distributions are
+            compared.
+        steps: number of Adam steps.
+        weight: weight of the distribution discrepancy relative to the loss.
         lr: learning rate.
     """
     parameters = start.detach().clone().requires_grad_()

@@ -1,8 +1,8 @@
-"""Comparisons of masked numbers: the owner deals what belongs to a mask, the servers read it at x + mask.
+"""Secure comparison of masked numbers: the owner deals tables for a mask, and the servers look up x + mask in them.
 
-The servers' functions are generators: each yields what the two servers exchange in a round, and receives what the other
-one has sent. Bits are packed along the last axis, eight of different numbers in a byte; numbers of a row are a multiple
-of eight.
+The servers' functions are generators: in each round, one yields the tensor for the other server and receives that
+server's tensor. Bits are packed along the last axis, with the bits of eight different numbers in a byte; so the length
+of a row is a multiple of eight.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ _FAN_IN = 4  # factors of a product of bits that takes one round
 
 
 def packed(bits: Tensor) -> Tensor:
-    """Return bits (..., n), uint8, as bytes (..., n / 8)."""
+    """Pack bits (..., n), uint8, into bytes (..., n / 8)."""
     return bit_packing.pack(bits.reshape(-1), 1).view(*bits.shape[:-1], -1)
 
 
 def unpacked(planes: Tensor) -> Tensor:
-    """Return the bits (..., n), int64, of bytes (..., n / 8)."""
+    """Unpack bytes (..., n / 8) into bits (..., n), int64."""
     bits = bit_packing.unpack(planes.reshape(-1), 8 * planes.numel(), 1)
     return bits.view(*planes.shape[:-1], -1).to(torch.int64)
 
 
 def deal_negative(dealer: Dealer, mask: Tensor) -> None:
-    """Deal what `negative` needs for numbers with these masks (n,)."""
+    """Deal the correlated randomness that `negative` needs for numbers with these masks (n,)."""
     digit = _digits(mask)
     below, same = (1 << digit) - 1, 1 << digit  # bit v: is v below the digit of the mask, or equal to it?
     top = digit[-1]  # bit v: is v - top negative, and does borrowing one change that?
@@ -53,7 +53,7 @@ def deal_negative(dealer: Dealer, mask: Tensor) -> None:
 
 
 def negative(holder: Holder, masked: Tensor) -> Rounds:
-    """Return shares of the bits x < 0, (n / 8,), in one round.
+    """Compute this server's XOR shares of the sign bits x < 0, packed as (n / 8,), in one round.
 
     x + mask - mask is negative if its highest digit is, after a borrow from the digits below. A digit passes a borrow
     on if its own difference is 0, which makes a polynomial of single bits, evaluated by Horner's rule.
@@ -76,7 +76,7 @@ def negative(holder: Holder, masked: Tensor) -> Rounds:
 
 
 def deal_largest(dealer: Dealer, masks: Tensor) -> None:
-    """Deal what `largest` needs for candidates with these masks (m, n)."""
+    """Deal the correlated randomness that `largest` needs for candidates with these masks (m, n)."""
     first, second = _pairs(len(masks))
     deal_negative(dealer, (masks[first] - masks[second]).reshape(-1))
     for sizes in _levels(len(masks) - 1):
@@ -86,7 +86,7 @@ def deal_largest(dealer: Dealer, masks: Tensor) -> None:
 
 
 def largest(holder: Holder, masked: Tensor) -> Rounds:
-    """Return shares of the bits that say which candidate is the largest, (m, n / 8); of equal ones, the first.
+    """Compute shares of the one-hot argmax bits (m, n / 8) over m candidates; ties go to the first.
 
     Each candidate is compared with each other one at the same time. The largest has won all comparisons.
 
@@ -107,12 +107,12 @@ def largest(holder: Holder, masked: Tensor) -> Rounds:
 
 
 def inverted(holder: Holder, bits: Tensor) -> Tensor:
-    """Return shares of the opposite bits."""
+    """Return this server's XOR shares of the negated bits."""
     return ~bits if holder.server == 0 else bits
 
 
 def deal_selected(dealer: Dealer, masks: Tensor) -> None:
-    """Deal what `selected` needs for candidates with these masks (m, n)."""
+    """Deal the correlated randomness that `sum_selected` needs for candidates with these masks (m, n)."""
     hidden = dealer.random_bits((len(masks), masks.shape[1] // 8))
     dealer.share_bits(hidden)
     bits = unpacked(hidden)
@@ -125,8 +125,8 @@ def selected(holder: Holder, masked: Tensor, share: Tensor, chosen: Tensor) -> R
 
     Args:
         masked: candidates plus their masks, (m, n).
-        share: of the masks.
-        chosen: shares of the bits that choose, (m, n / 8).
+        share: this server's additive share of the masks.
+        chosen: this server's shares of the selection bits, (m, n / 8).
     """
     own = chosen ^ holder.take(chosen.shape, torch.uint8)
     opened = unpacked(own ^ (yield own))
@@ -136,7 +136,7 @@ def selected(holder: Holder, masked: Tensor, share: Tensor, chosen: Tensor) -> R
 
 
 def _products(holder: Holder, factors: Tensor, sizes: list[int]) -> Rounds:
-    """Return shares of the products of so many consecutive factors each, in one round."""
+    """Compute shares of the AND of each group of consecutive bit factors, with group sizes `sizes`, in one round."""
     tables = [_with_one(holder, holder.take(((1 << size) - 1, factors.shape[1]), torch.uint8)) for size in sizes]
     own = factors ^ torch.cat([table[_powers(size)] for table, size in zip(tables, sizes, strict=True)])
     opened = own ^ (yield own)
@@ -149,17 +149,18 @@ def _products(holder: Holder, factors: Tensor, sizes: list[int]) -> Rounds:
 
 
 def _times(table: Tensor, opened: Tensor) -> Tensor:
-    """Multiply by a bit b, of which b + a has been opened.
+    """Multiply a shared product by a secret bit b, given the opened value b + a for its mask a.
 
     Args:
-        table: shares of the product so far, times those masks whose bits its index has; a has the highest bit.
+        table: shares of the product so far times each subset of the masks; the bits of the row index select the masks,
+            and the highest bit selects a.
     """
     half = len(table) // 2
     return table[half:] ^ (table[:half] & opened)
 
 
 def _subset_products(masks: Tensor) -> Tensor:
-    """Return the products (2^k, w) of the masks (k, w) that the bits of the index name."""
+    """Return the AND (2^k, w) of every subset of the masks (k, w); the bits of the row index select the subset."""
     products = torch.full_like(masks[:1], 255)
     for mask in masks:
         products = torch.cat([products, products & mask])
@@ -167,11 +168,12 @@ def _subset_products(masks: Tensor) -> Tensor:
 
 
 def _with_one(holder: Holder, products: Tensor) -> Tensor:
-    """Put shares of 1 first, the empty product."""
+    """Prepend a row with this server's share of 1, the empty product."""
     return torch.cat([torch.full_like(products[:1], 255 if holder.server == 0 else 0), products])
 
 
 def _digits(numbers: Tensor) -> Tensor:
+    """Split numbers (n,) into their lowest six 5-bit digits (6, n), least significant first."""
     return (numbers >> (_DIGIT * torch.arange(_DIGITS)[:, None])) & ((1 << _DIGIT) - 1)
 
 
@@ -180,12 +182,13 @@ def _powers(count: int) -> Tensor:
 
 
 def _pairs(count: int) -> tuple[Tensor, Tensor]:
+    """Return the first and the second indices of all pairs i < j below `count`."""
     first, second = torch.tensor(list(combinations(range(count), 2))).T
     return first, second
 
 
 def _levels(factors: int) -> Iterator[list[int]]:
-    """Yield how many factors are multiplied together, for each round until one product is left."""
+    """Yield the group sizes of each round of a product tree that reduces `factors` bits to one."""
     while factors > 1:
         products = -(-factors // _FAN_IN)
         yield [factors // products + (i < factors % products) for i in range(products)]

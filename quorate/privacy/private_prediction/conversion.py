@@ -23,7 +23,7 @@ _Named = tuple[nn.Module, str]
 
 @torch.no_grad()
 def convert_model(model: nn.Module, shape: Sequence[int]) -> nn.Module:
-    """Return a model with the same classes that `layers.of` accepts. The given model is not changed.
+    """Return a model that predicts the same classes using only supported layers. The given model is not changed.
 
     Args:
         shape: The shape of one input.
@@ -55,7 +55,7 @@ def choose_classes(model: nn.Module, outputs: Tensor) -> Tensor:
 
 
 def _fold_batch_norms(named: Sequence[_Named], dimensions: int) -> list[_Named]:
-    """Return the layers without batch normalisation, for inputs of so many dimensions."""
+    """Fold each batch normalisation into the layer before it; `dimensions` is the rank of the input batch."""
     folded: list[_Named] = []
     for module, name in named:
         dimensions = 2 if isinstance(module, nn.Flatten) else dimensions
@@ -85,7 +85,7 @@ def _fold_batch_norm(layer: nn.Module, norm: nn.Module) -> nn.Module:
 
 
 def _convert_ending(body: list[nn.Module], ending: Sequence[_Named], shape: tuple[int, ...] | None) -> list[nn.Module]:
-    """Return all layers, given the final activations and `Flatten`s, and the shape of their input."""
+    """Return the body plus the converted final activations and `Flatten`s; `shape` is that of the body's output."""
     activations = [module for module, _ in ending if type(module) is not nn.Flatten]
     is_single = shape is not None and set(shape) == {1}
     if is_single and [type(each) for each in activations] in ([], [nn.Sigmoid]):
@@ -122,7 +122,7 @@ def _replace_parameters(layer: nn.Linear | nn.Conv2d, weight: Tensor, bias: Tens
 
 
 def _find_output_shape(modules: Sequence[nn.Module], shape: Sequence[int]) -> tuple[int, ...] | None:
-    """Return the shape of one input's outputs; None if the layers don't fit, which the protocols explain."""
+    """Return the output shape for one input; None if the layers don't fit, which the protocols report later."""
     try:
         x = torch.zeros(1, *shape)
         for module in modules:

@@ -1,4 +1,4 @@
-"""The layers of a model without their weights, as numbers that its owner sends to the others."""
+"""Serialize a model's architecture, without weights, as an integer tensor that the owner sends to the other parties."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorate.core.errors import RunError
 from quorate.privacy.private_prediction.layers import AvgPool, Flatten, MaxPool, Plain, ReLU, Weights, Window
 
 FIELDS = 9
-"""Kind, depth and width of the weights, and a window."""
+"""Number of integers per layer: kind, depth and width of the weights, and six for the window."""
 MAX_LAYERS = 1000
 
 _KINDS = (Weights, ReLU, MaxPool, AvgPool, Flatten)
@@ -18,29 +18,33 @@ _LONGEST = 1 << 16  # sides of a window
 
 
 def described(layers: tuple[Plain, ...]) -> Tensor:
-    """Return the description (layers, 9) of a model, int64."""
+    """Encode a model's layers, without their weights, as an int64 tensor (layers, 9)."""
     return torch.tensor([_row(layer) for layer in layers], dtype=torch.int64).view(-1, FIELDS)
 
 
 def from_description(rows: Tensor) -> tuple[Plain, ...]:
-    """Return the layers of a description (layers, 9).
+    """Decode the layers from a description tensor (layers, 9).
 
     Raises:
-        RunError: if it is none.
+        RunError: if the description is invalid.
     """
     try:
         return tuple(_layer(*row) for row in rows.tolist())
     except ValueError as error:
-        raise RunError(f"the model's owner has sent an invalid layer: {error}", "use the same version on all") from None
+        raise RunError(
+            f"the model's owner has sent an invalid layer: {error}", "use the same version of Quorate on all parties"
+        ) from None
 
 
 def _row(layer: Plain) -> list[int]:
+    """Encode one layer as its kind, depth, width and window."""
     window = [0] * 6 if isinstance(layer, ReLU | Flatten) or layer.window is None else list(layer.window)
     sides = [layer.depth, layer.width] if isinstance(layer, Weights) else [0, 0]
     return [_KINDS.index(type(layer)), *sides, *window]
 
 
 def _layer(kind: int, depth: int, width: int, *window: int) -> Plain:
+    """Build a layer from its integer fields; raise `ValueError` if they are invalid."""
     if not 0 <= kind < len(_KINDS):
         raise ValueError(f"kind {kind}")
     found = _KINDS[kind]

@@ -24,17 +24,17 @@ SUPPORTED = "Linear, Conv2d, ReLU, MaxPool2d, AvgPool2d, Flatten, Dropout"
 
 
 class Layer(Protocol):
-    """A layer between masked numbers and additive shares of its outputs."""
+    """A layer that maps masked inputs to additive shares of its outputs."""
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
-        """Deal what the servers need for inputs with a mask (n, ...); return the shape of the outputs."""
+        """Deal the servers' correlated randomness for inputs with this mask (n, ...); return the output shape."""
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
         """Return a server's shares of the outputs.
 
         Args:
             masked: inputs plus their mask, (n, ...).
-            share: this server's, of the mask.
+            share: this server's additive share of the mask.
         """
 
 
@@ -44,7 +44,7 @@ class Window(tuple[int, int, int, int, int, int]):
     __slots__ = ()
 
     def of(self, x: Tensor) -> Tensor:
-        """Return the windows (n, channels, rows, columns, height, width) of x (n, channels, ...)."""
+        """Extract the sliding windows (n, channels, rows, columns, height, width) of x (n, channels, ...)."""
         height, width, down, right, above, beside = self
         padded = functional.pad(x, (beside, beside, above, above)) if above or beside else x
         return padded.unfold(2, height, down).unfold(3, width, right)
@@ -57,7 +57,7 @@ class Weights:
     Args:
         depth: rows of the matrix.
         width: columns of the matrix.
-        window: of a convolution; None: a linear layer.
+        window: the convolution's window; None for a linear layer.
         matrix: (depth, width) fixed-point numbers; None on all ranks but the owner's.
         bias: (width,) with twice as many fractional bits.
     """
@@ -69,18 +69,18 @@ class Weights:
     bias: Tensor | None = None
 
     def factor(self) -> Factor:
-        """Prepare the owner's weights."""
+        """Return the owner's weight matrix, prepared as the right factor of products modulo 2^64."""
         assert self.matrix is not None
         return Factor.of(self.matrix)
 
     def rows(self, x: Tensor) -> Tensor:
-        """Return the left factor (rows, depth) for inputs (n, ...)."""
+        """Rearrange inputs (n, ...) into the left matrix (rows, depth) of the product (im2col for a convolution)."""
         if self.window is None:
             return x.flatten(0, -2)
         return self.window.of(x).permute(0, 2, 3, 1, 4, 5).reshape(-1, self.depth)
 
     def outputs(self, product: Tensor, x: Tensor) -> Tensor:
-        """Return a product (rows, width) in the shape of the outputs for inputs x."""
+        """Reshape the matrix product (rows, width) to the layer's output shape for inputs x."""
         if self.window is None:
             return product.view(*x.shape[:-1], self.width)
         rows, columns = self.window.of(x[:1, :1]).shape[2:4]
@@ -89,7 +89,7 @@ class Weights:
 
 @dataclass(frozen=True)
 class Weighted:
-    """A linear layer or convolution whose weights have been shared.
+    """A linear layer or convolution whose weights have been secret-shared with the servers.
 
     Args:
         factor: the weights on the owner's side; on a server, its share of them.
@@ -130,7 +130,7 @@ class ReLU:
 
 @dataclass(frozen=True)
 class MaxPool:
-    """The largest number of each window."""
+    """Max pooling on masked values."""
 
     window: Window
 
@@ -151,7 +151,7 @@ class MaxPool:
 
 @dataclass(frozen=True)
 class AvgPool:
-    """The mean of each window: the sum of shares, times a public number."""
+    """Average pooling: each server sums its shares in a window and multiplies by a public constant."""
 
     window: Window
 
@@ -174,10 +174,10 @@ Plain = Weights | ReLU | MaxPool | AvgPool | Flatten
 
 
 def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
-    """Return the layers of a sequential model.
+    """Convert a sequential model into the layers of the private prediction protocol.
 
     Args:
-        owner: include the weights.
+        owner: whether to include the weights, which only the model's owner has.
 
     Raises:
         RunError: naming a layer that is not supported.
@@ -190,10 +190,10 @@ def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
 
 
 def require_supported(module: nn.Module, name: str) -> None:
-    """Refuse a layer that the protocols can't compute.
+    """Raise if the protocols can't compute a layer.
 
     Raises:
-        RunError: with its name.
+        RunError: naming the layer.
     """
     _layers(module, name, owner=False)
 
@@ -209,6 +209,7 @@ def list_modules(model: nn.Module, name: str = "the model") -> Iterator[tuple[nn
 
 
 def _layers(module: nn.Module, name: str, owner: bool) -> list[Plain]:
+    """Convert one torch module into zero or one protocol layers; raise `RunError` if it is not supported."""
     kind = type(module)
     if kind in (nn.Dropout, nn.Dropout2d, nn.Identity):
         return []
@@ -232,7 +233,9 @@ def _layers(module: nn.Module, name: str, owner: bool) -> list[Plain]:
 
 
 def _is_plain(module: nn.Conv2d | nn.MaxPool2d | nn.AvgPool2d) -> bool:
-    """Return whether a window is a block of the input, and padding, if any, is that of a convolution by zeros."""
+    """Return whether a convolution or pool has no dilation, groups or ceil mode, and no padding but a convolution's
+    zeros.
+    """
     if isinstance(module, nn.Conv2d):
         numeric = not isinstance(module.padding, str) and module.padding_mode == "zeros"
         return numeric and module.groups == 1 and _pair(module.dilation) == (1, 1)
@@ -241,6 +244,7 @@ def _is_plain(module: nn.Conv2d | nn.MaxPool2d | nn.AvgPool2d) -> bool:
 
 
 def _weights(module: nn.Module, window: Window | None, owner: bool) -> Weights:
+    """Build the `Weights` of a linear layer or convolution; only the owner's include the fixed-point values."""
     weight, bias = module.weight, module.bias
     assert isinstance(weight, Tensor)
     flat = weight.flatten(1).T
@@ -261,13 +265,15 @@ def _pair(value: object) -> tuple[int, int]:
 
 
 def _row(x: Tensor) -> Tensor:
-    """Return x as one row, filled with zeros to a multiple of eight numbers."""
+    """Flatten x to one row, zero-padded to a multiple of eight elements."""
     return _filled(x.reshape(1, -1))
 
 
 def _candidates(windows: Tensor) -> Tensor:
+    """Rearrange pooling windows as (elements of a window, windows), zero-padded to a multiple of eight columns."""
     return _filled(windows.flatten(4).permute(4, 0, 1, 2, 3).flatten(1))
 
 
 def _filled(x: Tensor) -> Tensor:
+    """Zero-pad a matrix to a multiple of eight columns."""
     return functional.pad(x, (0, -x.shape[1] % 8))

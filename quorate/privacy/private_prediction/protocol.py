@@ -20,7 +20,7 @@ from quorate.privacy.private_prediction.ring import FRACTION, Factor, encode
 from quorate.privacy.private_prediction.shares import Dealer, Holder, Stream
 
 LIMIT = comparisons.RANGE / 2 / 2**FRACTION
-"""Inputs, and all values between layers, must be smaller."""
+"""The bound on absolute values: inputs and all activations between layers must be smaller."""
 
 Prepared = Sequence[Layer | Flatten]
 
@@ -47,7 +47,7 @@ def take_weights(holder: Holder, layers: Sequence[Plain]) -> Prepared:
 
 
 def require_inputs(x: Tensor) -> None:
-    """Refuse inputs that fixed-point numbers can't hold.
+    """Raise if the inputs can't be represented as fixed-point numbers.
 
     Raises:
         DataError: if there are none, or one is too large or not finite.
@@ -73,7 +73,7 @@ def deal(dealer: Dealer, layers: Prepared, shape: Sequence[int], stream: Stream)
     """Deal the correlated randomness for a batch of inputs of a shape (n, ...).
 
     Args:
-        stream: of the masks of the client's inputs.
+        stream: the pseudorandom stream, shared with the client, from which the input masks are read.
     """
     mask = stream.read(shape, torch.int64)
     dealer.share(mask)
@@ -83,7 +83,7 @@ def deal(dealer: Dealer, layers: Prepared, shape: Sequence[int], stream: Stream)
 
 
 def evaluate(holder: Holder, layers: Prepared, masked: Tensor) -> Rounds:
-    """Return a server's shares (bytes,) of the bits that say, for each class, whose most likely one it is.
+    """Run the model on masked inputs; return this server's shares (bytes,) of the one-hot predicted classes.
 
     Args:
         masked: the client's inputs plus their mask, (n, ...).
@@ -101,7 +101,7 @@ def evaluate(holder: Holder, layers: Prepared, masked: Tensor) -> Rounds:
 
 
 def classes(first: Tensor, second: Tensor, count: int) -> Tensor:
-    """Return the classes (n,) of so many inputs from both servers' shares (bytes,).
+    """Combine both servers' shares (bytes,) into the predicted classes (n,) of `count` inputs.
 
     Raises:
         RunError: if the shares do not name one class for each input.
@@ -111,11 +111,14 @@ def classes(first: Tensor, second: Tensor, count: int) -> Tensor:
         bits = comparisons.unpacked((first ^ second).view(-1, width))[:, :count]
         if bool((bits.sum(0) == 1).all()):
             return bits.argmax(0)
-    raise RunError("the servers' answers name no class", "start all with the same version and the same model")
+    raise RunError(
+        "the two servers' answers do not combine to exactly one class per input",
+        "start all parties with the same version and the same model",
+    )
 
 
 def _columns(outputs: Tensor) -> Tensor:
-    """Return outputs (n, classes) as (classes, n), filled with zeros to a multiple of eight inputs.
+    """Transpose outputs (n, classes) to (classes, n), zero-padded to a multiple of eight inputs.
 
     Raises:
         RunError: if there are fewer than two classes.

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 FRACTION = 16
-"""Fractional bits."""
+"""Number of fractional bits of a fixed-point number."""
 
 _LIMB, _LIMBS = 22, 3
 _EXACT = 1 << (53 - 2 * (_LIMB - 1))  # products of two limbs whose sum float64 holds exactly
 
 
 def encode(x: Tensor, bits: int = FRACTION) -> Tensor:
-    """Return real numbers as fixed-point numbers of so many fractional bits, rounded to the nearest."""
+    """Convert real numbers to fixed-point numbers with `bits` fractional bits, rounding to the nearest."""
     return (x.detach().double() * 2.0**bits).round().to(torch.int64)
 
 
@@ -27,11 +27,11 @@ def decode(x: Tensor, bits: int = FRACTION) -> Tensor:
 def truncated(share: Tensor, server: int, bits: int = FRACTION) -> Tensor:
     """Return a server's share of x / 2^bits from its share of x.
 
-    The result is off by at most one unit in the last place, but for a probability of |x| / 2^64: then by about
+    The result is off by at most one unit in the last place, except with probability |x| / 2^64, when it is off by about
     2^(64 - bits) (SecureML, theorem 1).
 
     Args:
-        server: 0 or 1.
+        server: the server's index, 0 or 1.
     """
     return share >> bits if server == 0 else -(-share >> bits)
 
@@ -48,7 +48,7 @@ class Factor:
 
     @classmethod
     def of(cls, matrix: Tensor) -> Factor:
-        """Prepare a matrix (depth, width), int64."""
+        """Split an int64 matrix (depth, width) into the float64 limbs that `matmul` needs."""
         return cls(_limbs(matrix))
 
 

@@ -36,10 +36,10 @@ class Stream:
 
 
 class Dealer:
-    """The owner's side: what it deals, each server takes in the same order.
+    """The owner's side of secret sharing: it deals shares, which each server takes in the same order.
 
     Args:
-        keys: that it shares with the first and the second server.
+        keys: the keys that the owner shares with the first and the second server.
         own: a key that no server knows.
     """
 
@@ -65,17 +65,17 @@ class Dealer:
         self._sent.append(value ^ self._streams[0].read(value.shape, value.dtype))
 
     def sent(self) -> Tensor:
-        """Return what the second server has to receive, (bytes,), uint8, and forget it."""
+        """Return the buffered shares for the second server, (bytes,), uint8, and clear the buffer."""
         parts, self._sent = [each.contiguous().view(-1).view(torch.uint8) for each in self._sent], []
         return torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8)
 
 
 class Holder:
-    """A server's side of what the owner deals.
+    """A server's side of secret sharing: it takes its shares of the values that the owner deals.
 
     Args:
         server: 0 or 1.
-        key: that it shares with the owner.
+        key: the key that this server shares with the owner.
     """
 
     def __init__(self, server: int, key: bytes) -> None:
@@ -83,7 +83,7 @@ class Holder:
         self._received, self._taken = torch.empty(0, dtype=torch.uint8), 0
 
     def receive(self, dealt: Tensor) -> None:
-        """Accept the second server's shares, (bytes,), uint8, in place of those before."""
+        """Store the shares dealt to the second server, (bytes,), uint8, replacing the previous ones."""
         self._received, self._taken = dealt, 0
 
     def mask(self, shape: Sequence[int]) -> Tensor:
@@ -91,10 +91,10 @@ class Holder:
         return self._stream.read(shape, torch.int64)
 
     def take(self, shape: Sequence[int], dtype: torch.dtype = torch.int64) -> Tensor:
-        """Return this server's share of the next value.
+        """Return this server's share of the next value that the owner dealt.
 
         Raises:
-            RunError: if the owner has sent less.
+            RunError: if the owner has sent too few bytes.
         """
         if self.server == 0:
             return self._stream.read(shape, dtype)
@@ -102,5 +102,8 @@ class Holder:
         part = self._received[self._taken : self._taken + count]
         self._taken += count
         if len(part) != count:
-            raise RunError("the model's owner has dealt less than this server needs", "start all with the same model")
+            raise RunError(
+                "the model's owner has sent fewer shares than this server needs",
+                "start all parties with the same model",
+            )
         return part.clone().view(dtype).view(tuple(shape))

@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Words = Message
-"""Tensors of int8, int16 or int32."""
+"""A message of integer tensors (int8, int16 or int32), whose sums wrap around at the word length."""
 
 MEMBERS = "members"
 """The kind of requests by which clients learn that others have new keys; see `_members`."""
 VERDICTS = "verdicts"
 """The kind of requests by which the server of encrypted proofs asks the key holder whether uploads are forged."""
 KINDS = ("keys", "shares", "survivors", "sum", MEMBERS, VERDICTS)
-"""The kinds of requests that protocols may send besides the training request; checkpoints hold their places."""
+"""The kinds of requests that protocols may send besides the training request; checkpoints store their indices."""
 MAX_WEIGHT = 8
 """The largest integer weight of an update in a sum: much larger ones would single out one client."""
 
 
 class Refused(QuorateError):
-    """A client or key holder does not carry out a request, because it would reveal too much."""
+    """A client or key holder refuses a request, because the reply would reveal too much."""
 
 
 class NotRecoverable(RunError):
@@ -48,7 +48,7 @@ class InvalidUploads(QuorateError):
     """Some clients have not protected their updates as the protocol says.
 
     Args:
-        why: the reason, by client.
+        why: the reason for each offending client, by client number.
     """
 
     def __init__(self, why: Mapping[int, str]) -> None:
@@ -57,16 +57,16 @@ class InvalidUploads(QuorateError):
 
 
 class Vault(Protocol):
-    """A client's durable secrets, small and by name."""
+    """A client's durable key-value store for small secrets."""
 
     def read(self, name: str) -> bytes | None:
-        """Return a content; None if there is none."""
+        """Return the secret stored under a name; None if there is none."""
 
     def write(self, name: str, content: bytes) -> None:
-        """Store a content, replacing an earlier one; it survives a crash once this returns."""
+        """Store a secret under a name, replacing an earlier one; it survives a crash once this returns."""
 
     def delete(self, name: str) -> None:
-        """Delete a content, if it exists."""
+        """Delete the secret stored under a name, if it exists."""
 
 
 class Certificate(Protocol):
@@ -80,7 +80,7 @@ class Certificate(Protocol):
         """Return a signature by the certificate's key."""
 
     def signer(self, certificate: bytes, content: bytes, signature: bytes) -> str:
-        """Return the name of the client that has signed a content with its certificate.
+        """Verify a signature against a client's certificate, and return the client's name.
 
         Raises:
             QuorateError: if it is no client of this federation, or the signature is not valid.
@@ -89,19 +89,19 @@ class Certificate(Protocol):
 
 @dataclass(frozen=True)
 class Participant:
-    """A client's view of a protocol, of one round.
+    """A client's identity, keys and settings for one round of a secure aggregation protocol.
 
     Args:
-        number: the client's.
+        number: the client's number.
         clients: number of all clients.
-        round: counted from 0.
-        minimum: of clients in a sum: fewer are refused.
-        vault: the client's.
+        round: round index, counted from 0.
+        minimum: minimum number of clients in a sum; requests for fewer are refused.
+        vault: the client's durable store of secrets.
         signer: the client's identity, the same in all rounds.
-        random: returns so many random bytes: the operating system's, except in a simulation.
+        random: function that returns n random bytes; they come from the operating system, except in a simulation.
         members: public keys of the clients that may take part, by number; None: each client's first key is accepted,
             and later ones that its certificate signs.
-        certificate: the client's; None in simulations, where no key changes.
+        certificate: the client's certificate; None in simulations, where keys never change.
     """
 
     number: int
@@ -116,7 +116,7 @@ class Participant:
 
 
 Participants = Callable[[int, int], Participant]
-"""Returns the view of a client, by its number, in a round."""
+"""A function that returns the `Participant` for a client number and a round."""
 
 
 class Phase(NamedTuple):
@@ -126,7 +126,7 @@ class Phase(NamedTuple):
         kind: one of `KINDS`.
         requests: tensors by name, for each client; clients that are given the same object share a broadcast.
         enough: number of replies that end the phase; None: all clients reply or fail.
-        patient: clients that are away are waited for, because nothing can go on without them.
+        patient: whether to wait for disconnected clients, because the protocol can't continue without them.
     """
 
     kind: str
@@ -144,10 +144,10 @@ class Upload(NamedTuple):
     """A client's protected update.
 
     Args:
-        client: its number.
-        round: in which it was trained.
-        weight: of the update in the sum, 1 .. MAX_WEIGHT.
-        message: returns its tensors, which may be on the disk.
+        client: the client's number.
+        round: the round in which the update was trained.
+        weight: integer weight of the update in the sum, 1 .. MAX_WEIGHT.
+        message: function that returns the update's tensors, which may be stored on disk.
     """
 
     client: int
@@ -164,15 +164,15 @@ class SecureAggregation(Protocol):
         """Whether clients must be prepared in each round, so that none can join it later, and no update may be late."""
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
-        """Refuse numbers with which nothing would be protected, or no sum could be computed.
+        """Validate the client counts: raise if nothing would be protected, or no sum could be computed.
 
         Args:
             clients: number of all clients.
-            cohort: updates in a sum.
-            minimum: of updates in a sum.
+            cohort: number of updates in a sum.
+            minimum: minimum number of updates in a sum.
 
         Raises:
-            RecipeError: with numbers that are possible.
+            RecipeError: if the counts don't work; the hint gives counts that do.
         """
 
     def visibility(self, clients: int) -> Mapping[str, str]:
@@ -181,31 +181,31 @@ class SecureAggregation(Protocol):
     # Shapes: tensors with the dtypes and shapes of messages; `Ragged` if the number of rows varies.
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
-        """Describe the tensors that a training request holds besides the algorithm's broadcast."""
+        """Return the schema (dtypes and shapes) of the tensors that a training request holds besides the broadcast."""
 
     def protected_like(self, words: Words, clients: int) -> Message:
-        """Describe what `protect` returns."""
+        """Return the schema (dtypes and shapes) of the message that `protect` returns."""
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the requests of a phase."""
+        """Return the schema (dtypes and shapes) of the requests in a phase of this kind."""
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the replies of a phase."""
+        """Return the schema (dtypes and shapes) of the replies in a phase of this kind."""
 
     # The clients' half.
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
-        """Return what a client uploads in place of words, which may be overwritten.
+        """Mask or encrypt a client's integer update for upload; `words` may be overwritten.
 
         Raises:
             Refused: if the server's announcement would not protect them.
         """
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
-        """Carry out a request of a phase.
+        """Compute a client's reply to the server's request in a phase.
 
         Args:
-            words: with the dtypes and shapes of the protected ones.
+            words: template with the dtypes and shapes of the protected words.
 
         Raises:
             Refused: if it would reveal more than a sum of enough clients.
@@ -219,7 +219,7 @@ class SecureAggregation(Protocol):
         """Prepare clients for training; before the first round only, unless `per_round`.
 
         Args:
-            clients: those that are to train, or, unless `per_round`, all that are present.
+            clients: the clients that are to train or, unless `per_round`, all clients that are present.
             size: number of all clients.
 
         Returns:
@@ -238,7 +238,7 @@ class SecureAggregation(Protocol):
         """Return the announcement for further rounds after holders have lost their keys.
 
         Args:
-            announcement: that of `prepare`, or the last one.
+            announcement: the latest announcement, from `prepare` or an earlier renewal.
             lost: holders that may have lost their keys since, or are gone.
             present: clients that reply now.
             size: number of all clients.
@@ -251,11 +251,11 @@ class SecureAggregation(Protocol):
         """
 
     def recover(self, uploads: Sequence[Upload], words: Words, size: int) -> Steps[Words]:
-        """Return the sum of the uploads' words, each times its weight; wrapped around at their word length.
+        """Recover the weighted sum of the uploaded words; it wraps around at their word length.
 
         Args:
-            uploads: of different clients, or of one in different rounds.
-            words: with the dtypes and shapes of the sum.
+            uploads: the protected updates, from different clients or from one client in different rounds.
+            words: template with the dtypes and shapes of the sum.
             size: number of all clients.
 
         Raises:

@@ -16,7 +16,7 @@ from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 
 NEIGHBORS = 16
-"""The most sites with which one shares masks. All of them would have to help the server to read its part."""
+"""The maximum number of sites with which a site shares masks. All would have to help the server to unmask that site."""
 _SITES = "pairwise sites"
 
 
@@ -25,6 +25,7 @@ class CompleteSums(Pairwise):
     """Pairwise masks that can be removed only from the sum of all sites."""
 
     def _numbers(self, selected: int) -> tuple[int, int]:
+        """Return the number of share holders per secret and the threshold, which are equal here."""
         holders = min(selected, NEIGHBORS + 1)
         return holders, holders
 
@@ -44,8 +45,8 @@ class CompleteSums(Pairwise):
         stages, earlier = request["stages"][0].numpy().tobytes(), own.vault.read(_SITES)
         if not set(stages) <= {ABSENT, SURVIVED} or earlier not in (None, stages):
             raise Refused(
-                "the server asks for a sum without some sites of the study, or with others: the difference of two sums"
-                " would reveal their parts"
+                "the server asks for a sum that omits some of the study's sites or includes different ones: the"
+                " difference of two sums would reveal these sites' values"
             )
         signed = super().reply(kind, request, words, own)
         if earlier is None:
@@ -55,7 +56,7 @@ class CompleteSums(Pairwise):
 
 @dataclass(frozen=True)
 class _StudyVault:
-    """Keeps a study's masks apart from those of a training, whose requests reveal the secrets of drop-outs."""
+    """A vault wrapper that keeps a study's masks apart from a training run's, which reveals dropouts' secrets."""
 
     vault: Vault
 
@@ -70,8 +71,10 @@ class _StudyVault:
 
 
 def _rename(name: str) -> str:
+    """Return the name under which a study stores a vault entry: pairwise secrets get a prefix."""
     return f"study {name}" if name.startswith("pairwise") else name  # the members' public keys are shared
 
 
 def _with_own_vault(own: Participant) -> Participant:
+    """Return the participant with its vault wrapped in a `_StudyVault`."""
     return replace(own, vault=_StudyVault(own.vault))

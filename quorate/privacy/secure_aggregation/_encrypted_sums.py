@@ -1,8 +1,9 @@
-"""Encrypted updates, and what key holders demand before they decrypt a sum.
+"""Summation of encrypted updates, and the checks that key holders make before they decrypt a sum.
 
-A ciphertext does not show what was added to it. So a server names the uploads of a sum, with their clients' signatures.
-With OpenFHE, the holders that are to decrypt the sum first add up the uploads again, each of them a part, and sign what
-is right. Only second polynomials matter there: a server can add to the first ones what it likes, and learns nothing.
+A ciphertext does not show which terms were added to it. So the server lists the uploads of a sum, with their clients'
+signatures. With OpenFHE, the key holders first recompute the sum, each for some of the ciphertexts, and sign the parts
+that are correct. Only the second polynomial of a ciphertext matters for this: the server learns nothing by altering the
+first.
 """
 
 from __future__ import annotations
@@ -38,20 +39,21 @@ DIGEST = 32
 PROOF = KEY_BYTES + DIGEST + 8 + SIGNATURE_BYTES
 """Bytes of a client's identity, the joint key's name, the upload's number, and the signature of the ciphertexts."""
 MOST_TERMS = 512
-"""Ciphertexts that a holder is sent at a time, to add them up again: 200 MB."""
+"""The maximum number of ciphertexts sent to a key holder at a time for recomputing a sum: 200 MB."""
 FAULTS = ("", "its ciphertexts are not signed, or made with another public key", "its identity has changed")
 
 
 def largest_weight(clients: int) -> int:
-    """Return the largest sum of the weights in a sum."""
+    """Return the largest possible total of the update weights in one sum."""
     return MAX_WEIGHT * min(clients, MOST_TERMS)
 
 
 def sign_parts(parts: Tensor, name: bytes, own: Participant) -> Tensor:
-    """Return the proof that this client has made an upload for the holders of a name.
+    """Sign an upload and return its proof: the client's identity, the joint key's name, a serial number, the signature.
 
     Args:
-        parts: What holders are shown of the upload: digests of its ciphertexts, or the sealed seeds of its masks.
+        parts: The data that key holders are shown: digests of the upload's ciphertexts, or the sealed seeds of its
+            masks.
     """
     last = int.from_bytes(own.vault.read("homomorphic upload") or b"", "little")
     # The time, so that a client that has lost its vault does not repeat the numbers of earlier uploads.
@@ -68,10 +70,12 @@ def digests(polynomials: Tensor) -> Tensor:
 
 
 def _upload_content(name: bytes, client: int, number: bytes, parts: Tensor) -> bytes:
+    """Return the bytes that a client signs for an upload."""
     return b"quorate homomorphic upload " + name + client.to_bytes(8, "little") + number + bytes(as_bytes(parts))
 
 
 def _check_content(sum_name: bytes, places: Tensor) -> bytes:
+    """Return the bytes that a key holder signs to confirm the selected ciphertexts of a sum."""
     return b"quorate homomorphic check " + sum_name + bytes(as_bytes(places))
 
 
@@ -79,7 +83,7 @@ def _check_content(sum_name: bytes, places: Tensor) -> bytes:
 
 
 def check_sum(request: Mapping[str, Message], scheme: Scheme, own: Participant) -> Mapping[str, Message]:
-    """Return which uploads are not valid, by numbers of `FAULTS`; or sign those places of a sum that are right.
+    """As a key holder, return each upload's index in `FAULTS`, or recompute and sign the requested part of a sum.
 
     Raises:
         Refused: if the sum would reveal too much, or is not that of the uploads.
@@ -108,14 +112,14 @@ def check_sum(request: Mapping[str, Message], scheme: Scheme, own: Participant) 
 
 
 def open_sum(request: Mapping[str, Message], threshold: int, scheme: Scheme, own: Participant) -> Mapping[str, Message]:
-    """Return the partial decryption of a sum that enough holders have found right.
+    """As a key holder, return a partial decryption of a sum that enough holders have verified.
 
     Raises:
-        Refused: if they have not, or if it would reveal too much.
+        Refused: if too few holders have verified the sum, or if it would reveal too much.
     """
     (seconds,), (keys,), (checks,) = request["sum"], request["keys"], request["checks"]
     if not torch.equal(digests(seconds), request["digests"][0]):
-        raise Refused("the server has not sent the sum whose digests it names")
+        raise Refused("the sum that the server has sent does not match its digests")
     name, identities = accept_sum(request, own), own.vault.read("homomorphic identities") or b""
     found: dict[int, set[int]] = {place: set() for place in range(len(seconds))}
     for row in checks:
@@ -125,18 +129,20 @@ def open_sum(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
             for place in places.nonzero().view(-1).tolist():
                 found[place].add(position)
     if min(map(len, found.values())) < checkers(len(identities) // KEY_BYTES, threshold):
-        raise Refused("too few key holders have found that this is the sum of the clients' updates")
+        raise Refused("too few key holders have verified that this is the sum of the clients' updates")
     secrets = [held_key(number, own) for number in keys.nonzero().view(-1).tolist()]
     return {"part": (scheme.open(seconds, secrets),)}
 
 
 def checkers(holders: int, threshold: int) -> int:
-    """Return how many holders check each ciphertext: so many dishonest ones could have two sums decrypted anyway."""
+    """Return how many holders must verify each ciphertext: 2 t - n, as that many could get two sums decrypted
+    anyway.
+    """
     return 2 * threshold - holders
 
 
 def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
-    """Return a sum's name, and record it; refuse sums that would reveal single updates."""
+    """Validate and record a requested sum, and return its digest; refuse sums that would reveal single updates."""
     (sums,), (uploads, proofs, parts) = request["digests"], request["uploads"]
     name = sha256(b"".join(as_bytes(each) for each in (sums, uploads, proofs, parts))).digest()
     opened: dict[str, tuple[int, str]] = json.loads(own.vault.read("homomorphic opened") or b"{}")
@@ -145,7 +151,7 @@ def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
         if find_fault(client, row, digest, holders, own):
             raise Refused(f"the update of client {client} is not valid")
         if not 1 <= weight <= MAX_WEIGHT:
-            raise Refused(f"the weights of a sum are 1 .. {MAX_WEIGHT}, but that of client {client} is {weight}")
+            raise Refused(f"weights in a sum must be 1 .. {MAX_WEIGHT}, but client {client} has weight {weight}")
         number, (last, of) = _number(row), opened.get(str(client), (0, ""))
         if number <= max(last if of != name.hex() else 0, numbers.get(str(client), 0)):
             raise Refused(f"an update of client {client} is in another sum: two sums would reveal it")
@@ -161,7 +167,7 @@ def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
 
 
 def find_fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, own: Participant) -> int:
-    """Return the number of an upload's fault in `FAULTS`."""
+    """Verify an upload's proof, and return the index of its fault in `FAULTS`; 0 if it is valid."""
     proof, number = bytes(as_bytes(row)), _number(row).to_bytes(8, "little")
     identity, name, signature = proof[:KEY_BYTES], proof[KEY_BYTES:][:DIGEST], proof[-SIGNATURE_BYTES:]
     if name != holders or not is_signed(identity, _upload_content(name, client, number, parts), signature):
@@ -174,6 +180,7 @@ def find_fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, o
 
 
 def _number(proof: Tensor) -> int:
+    """Read the upload's serial number from its proof."""
     return int.from_bytes(bytes(as_bytes(proof[KEY_BYTES + DIGEST : -SIGNATURE_BYTES])), "little")
 
 
@@ -181,13 +188,13 @@ def _number(proof: Tensor) -> int:
 
 
 class Sum(NamedTuple):
-    """An encrypted sum, with what shows to key holders whose uploads it consists of.
+    """An encrypted sum, with the evidence that shows key holders which uploads it consists of.
 
     Args:
-        ciphertexts: of the sum.
+        ciphertexts: the ciphertexts of the sum.
         holders: the clients that hold keys.
-        proofs: of the uploads.
-        digests: of the second polynomials of their ciphertexts.
+        proofs: the signed proof of each upload.
+        digests: digests of the second polynomials of each upload's ciphertexts.
     """
 
     ciphertexts: Tensor
@@ -197,10 +204,10 @@ class Sum(NamedTuple):
 
 
 def add_up(uploads: Sequence[Upload], count: int, scheme: Scheme) -> Sum:
-    """Return the sum of uploads, which are read one by one.
+    """Add up encrypted uploads with their weights, reading them one at a time.
 
     Args:
-        count: ciphertexts of each.
+        count: number of ciphertexts in each upload.
 
     Raises:
         InvalidUploads: if some of them can't be added.
@@ -224,13 +231,13 @@ def add_up(uploads: Sequence[Upload], count: int, scheme: Scheme) -> Sum:
 
 
 def decrypt(summed: Sum, uploads: Sequence[Upload], threshold: int, scheme: Scheme) -> Steps[Tensor]:
-    """Return the integers of a sum.
+    """Have the key holders verify and jointly decrypt a sum; return its integers.
 
     Args:
         threshold: number of key holders that are needed.
 
     Raises:
-        InvalidUploads: if holders do not accept some of them.
+        InvalidUploads: if the holders reject some uploads.
         NotRecoverable: if too few holders take part.
     """
     holders, seconds = summed.holders, summed.ciphertexts[:, 1].contiguous()
@@ -276,7 +283,7 @@ def decrypt(summed: Sum, uploads: Sequence[Upload], threshold: int, scheme: Sche
 def _checked(
     named: Mapping[str, Message], uploads: Sequence[Upload], holders: Sequence[int], able: list[int], threshold: int
 ) -> Steps[Message]:
-    """Let holders add up the uploads again, and return their signatures; those that fail are removed from `able`."""
+    """Have holders recompute the sum, and return their signatures; holders that fail are removed from `able`."""
     count, needed = len(named["digests"][0]), checkers(len(holders), threshold)
     done: list[set[int]] = [set() for _ in range(count)]
     rows = list[Tensor]()
@@ -312,7 +319,7 @@ def _checked(
 
 
 def _enough(able: Sequence[int], threshold: int) -> set[int]:
-    """Return as many holders as are needed.
+    """Return the first `threshold` of the available key holders.
 
     Raises:
         NotRecoverable: if there are fewer.
@@ -323,7 +330,7 @@ def _enough(able: Sequence[int], threshold: int) -> set[int]:
 
 
 def _share_out(members: Mapping[int, set[int]]) -> dict[int, set[int]]:
-    """Return which holder uses which keys: few holders, since each is sent the whole sum, with about equally many keys.
+    """Assign each key to one of its holders, using few holders (each is sent the whole sum) with balanced loads.
 
     Args:
         members: the holders that have a key, for each key.

@@ -29,9 +29,9 @@ from quorate.privacy.secure_aggregation import NotRecoverable, Participant, Phas
 from quorate.privacy.secure_aggregation._members import require_member
 
 CARD = 2 * KEY_BYTES + SIGNATURE_BYTES
-"""Bytes of a holder's identity, its public key for this set-up, and the signature of that one."""
+"""Size in bytes of a holder's card: its identity, its public key for this set-up, and its signature of that key."""
 LINK = KEY_BYTES + SIGNATURE_BYTES
-"""Bytes of the digest of the public key with a holder's keys in it, and the holder's signature."""
+"""Size in bytes of a link: the digest of the joint public key after a holder's contribution, and its signature."""
 _NUMBER = 4  # bytes of a client's number
 ROW = _NUMBER + CARD + LINK
 """Bytes of a holder's number, card and link."""
@@ -45,9 +45,9 @@ class Holders(NamedTuple):
     """The holders of a joint key.
 
     Args:
-        threshold: how many of them can decrypt.
-        numbers: the clients that they are.
-        cards: see `CARD`.
+        threshold: number of holders needed to decrypt.
+        numbers: the holders' client numbers.
+        cards: each holder's identity and signed public key; see `CARD`.
     """
 
     threshold: int
@@ -56,18 +56,18 @@ class Holders(NamedTuple):
 
     @property
     def name(self) -> bytes:
-        """The digest that identifies the key: each set-up has other cards."""
+        """The digest that identifies the joint key; it is unique because each set-up has new cards."""
         count = len(self.numbers)
         return sha256(struct.pack(f"<{count + 1}q", self.threshold, *self.numbers) + b"".join(self.cards)).digest()
 
 
 def groups(holders: int, threshold: int) -> list[tuple[int, ...]]:
-    """Return the groups that have a key each, by the positions of their members."""
+    """Return all groups of n - t + 1 holders, as tuples of positions; each group shares one secret key."""
     return list(combinations(range(holders), holders - threshold + 1))
 
 
 def announcement_like(holders: int) -> Mapping[str, Message]:
-    """Describe what clients are sent: a row for each holder, and the residues of the public key."""
+    """Return the schema of the announcement to clients: a row for each holder, and the public key's residues."""
     return {
         "holders": (torch.empty(holders, ROW, dtype=torch.uint8),),
         "key": (torch.empty(_KEY, dtype=torch.uint8),),
@@ -78,7 +78,7 @@ def announcement_like(holders: int) -> Mapping[str, Message]:
 
 
 def require_key(announcement: Mapping[str, Message], threshold: int, own: Participant) -> tuple[Holders, Tensor]:
-    """Return the holders and the public key, in which there are keys of all groups.
+    """Verify that all holders have signed the announced joint public key; return the holders and the key.
 
     Raises:
         Refused: if the server may have exchanged the key.
@@ -90,10 +90,10 @@ def require_key(announcement: Mapping[str, Message], threshold: int, own: Partic
 
 
 def require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Holders, list[bytes]]:
-    """Return the holders of a table, and their links.
+    """Parse and verify the table of key holders; return the holders and their links (see `LINK`).
 
     Raises:
-        Refused: if one is no member, or has not signed its card.
+        Refused: if a holder is not a member, or has not signed its card.
     """
     rows = _rows(table)
     numbers = [int.from_bytes(row[:_NUMBER], "little") for row in rows]
@@ -109,7 +109,7 @@ def require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Ho
 
 
 def _require_links(holders: Holders, links: Sequence[bytes], count: int, key: Tensor) -> None:
-    """Refuse a public key to which the first holders have not added their keys in turn."""
+    """Raise `Refused` unless the first `count` holders have signed, in turn, the chain that ends in this public key."""
     previous = _NONE
     for position, link in enumerate(links[:count]):
         digest, signature = link[:KEY_BYTES], link[KEY_BYTES:]
@@ -125,7 +125,9 @@ def _require_links(holders: Holders, links: Sequence[bytes], count: int, key: Te
 
 
 def make_card(own: Participant) -> Mapping[str, Message]:
-    """Return the card of a new set-up."""
+    """Create and store a key pair for a new set-up, and return the holder's card: its identity and signed public
+    key.
+    """
     unsealer = Unsealer(own.random(KEY_BYTES))
     own.vault.write("homomorphic unsealer", unsealer.private)
     return {
@@ -137,17 +139,17 @@ def find_position(holders: Holders, own: Participant) -> tuple[int, Unsealer]:
     """Return this client's position among the holders of a new set-up, and the private key of its card.
 
     Raises:
-        Refused: if its last card is not among them, or the server asks twice.
+        Refused: if the client's latest card is not among the holders' cards, or the server asks twice.
     """
     unsealer = Unsealer(own.vault.read("homomorphic unsealer") or own.random(KEY_BYTES))
     cards = [card[: 2 * KEY_BYTES] for card in holders.cards]
     if own.signer.public + unsealer.public not in cards or own.vault.read("homomorphic holders") == holders.name:
-        raise Refused("this client has not just agreed to hold a key")
+        raise Refused("this client has not agreed to hold a key in this set-up, or has already made its key")
     return cards.index(own.signer.public + unsealer.public), unsealer
 
 
 def add_keys(request: Mapping[str, Message], threshold: int, scheme: Scheme, own: Participant) -> Mapping[str, Message]:
-    """Store the keys that others have made for this holder; make those of its own groups, and add them.
+    """Store the group keys that other holders sent, generate this holder's own, and add them to the public key.
 
     Raises:
         Refused: if the server may have exchanged a key, or asks twice.
@@ -179,7 +181,7 @@ def add_keys(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
 
 
 def held_key(number: int, own: Participant) -> Tensor:
-    """Return a secret key.
+    """Load the secret key of the group with this number from the client's vault.
 
     Raises:
         Refused: if this client does not have it.
@@ -191,12 +193,14 @@ def held_key(number: int, own: Participant) -> Tensor:
 
 
 def _seal(content: bytes, holders: Holders, number: int, receiver: int, own: Participant) -> bytes:
+    """Encrypt a group's secret key to the holder at position `receiver`, and sign it."""
     label = _signed(b"share", holders.name, bytes([number, receiver]))
     sealed = seal(content, holders.cards[receiver][KEY_BYTES : 2 * KEY_BYTES], label)
     return sealed + own.signer.sign(label + sha256(sealed).digest())
 
 
 def _unseal(row: bytes, holders: Holders, number: int, maker: int, unsealer: Unsealer) -> bytes:
+    """Verify and decrypt a group's secret key that the holder at position `maker` has sent."""
     receiver = [card[KEY_BYTES : 2 * KEY_BYTES] for card in holders.cards].index(unsealer.public)
     label = _signed(b"share", holders.name, bytes([number, receiver]))
     sealed, signature = row[:-SIGNATURE_BYTES], row[-SIGNATURE_BYTES:]
@@ -223,7 +227,7 @@ def set_up(
     threshold: int,
     collect: Callable[[Sequence[int], int, Tensor], Steps[tuple[Mapping[str, Message], list[int]]]],
 ) -> Steps[Mapping[str, Message]]:
-    """Let the first clients make keys, and return the announcement; clients that fail are replaced.
+    """Have the first clients generate keys as holders, and return the announcement; clients that fail are replaced.
 
     Args:
         collect: The steps in which holders make keys once their cards are known, such as `collect_joint_key`.
@@ -253,7 +257,7 @@ def set_up(
 def collect_joint_key(
     chosen: Sequence[int], threshold: int, table: Tensor
 ) -> Steps[tuple[Mapping[str, Message], list[int]]]:
-    """Pass the public key from one holder to the next, and secret keys to their holders; return who has failed, too."""
+    """Relay the public key and sealed secret keys between the holders; return the announcement and failed holders."""
     count, key = len(chosen), torch.zeros(_KEY, dtype=torch.uint8)
     boxes: list[list[Tensor]] = [[] for _ in chosen]
     # Those after the first t only receive keys, and can do so at the same time.
@@ -282,15 +286,17 @@ def collect_joint_key(
 
 
 def _no_rows() -> Tensor:
+    """Return an empty table of sealed keys."""
     return torch.empty(0, SEALED, dtype=torch.uint8)
 
 
 def _signed(kind: bytes, *parts: bytes) -> bytes:
-    """Return what is signed; all parts of one kind have the same lengths."""
+    """Return the bytes to sign: a prefix, the kind and the parts, whose lengths are fixed for each kind."""
     return b"quorate homomorphic " + kind + b" " + b"".join(parts)
 
 
 def _residues(key: Tensor) -> Tensor:
+    """Reinterpret a public key's bytes as int64 residues."""
     return key.clone().view(torch.int64)  # a copy is aligned
 
 

@@ -14,10 +14,10 @@ _ZEROS = bytes(_BLOCK)
 
 
 def add_mask(words: Words, key: bytes, factor: int = 1) -> None:
-    """Add the stream of a key, times a factor, to words in place; the next tensor takes the rest of the stream.
+    """Add `factor` times the key's pseudorandom stream to the words in place; the stream continues across tensors.
 
     Args:
-        words: contiguous.
+        words: contiguous integer tensors.
         key: 32 random bytes, used for nothing else.
     """
     encryptor = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()

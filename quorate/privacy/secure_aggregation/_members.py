@@ -1,8 +1,8 @@
-"""Identities: each client has a public key, which the others remember.
+"""Client identities: each client has a public key, which the other clients remember.
 
-A client that has lost its folder has another key. Its certificate signs that one, on a card that the server passes on.
-So a server can't put its own keys in the place of a client's, unless it can issue certificates. A client that helps a
-lying server can take the place of one other client in this way; `members` in [privacy] prevents that.
+A client that has lost its folder gets a new key. Its certificate signs the new key on a card, which the server relays.
+So a server can't substitute its own key for a client's unless it can issue certificates. A client that colludes with a
+malicious server can impersonate one other client in this way; `members` in [privacy] prevents that.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from quorate.core.errors import QuorateError
 from quorate.privacy.secure_aggregation import Participant, Refused
 
 CARD = 4096
-"""Bytes of a card: JSON, filled up with blanks."""
+"""Size in bytes of a card, which is JSON padded with spaces."""
 _FILE, _EARLIER, _NAMES = "members", "earlier members", "names of members"
 
 
 def require_member(own: Participant, number: int, identity: bytes) -> None:
-    """Refuse a client whose public key is not that of the recipe; without such a list, its first one, or a signed one.
+    """Verify a client's public key against the recipe's `members`, or else its first seen or certificate-signed key.
 
     Raises:
         Refused: naming the client.
@@ -47,7 +47,7 @@ def require_member(own: Participant, number: int, identity: bytes) -> None:
 
 
 def make_card(own: Participant) -> bytes:
-    """Return this client's public key, signed by its certificate."""
+    """Return this client's card: its public key, signed with its certificate, as padded JSON."""
     if own.certificate is None:
         raise Refused(f"client {own.number} has no certificate")
     signature = own.certificate.sign(_signed(own.number, own.signer.public))
@@ -61,7 +61,7 @@ def make_card(own: Participant) -> bytes:
 
 
 def accept_card(card: bytes, own: Participant) -> None:
-    """Remember the new public key of another client; what it has uploaded with earlier ones stays valid.
+    """Verify another client's card and store its new public key; uploads under its earlier keys stay valid.
 
     Raises:
         Refused: if the card is not signed by the client that it names.
@@ -76,13 +76,16 @@ def accept_card(card: bytes, own: Participant) -> None:
             return
         signed = fields["certificate"].encode(), _signed(number, identity), bytes.fromhex(fields["signature"])
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, struct.error) as error:
-        raise Refused("the server sends a damaged card of a client") from error
+        raise Refused("the server has sent a damaged key card for a client") from error
     try:
         name = own.certificate.signer(*signed).casefold()
     except QuorateError as error:
         raise Refused(f"the new public key of client {number} is not valid: {error.problem}") from error
     if any((each == str(number)) != (of == name) for each, of in names.items()):
-        raise Refused(f"the server presents `{name}` as client {number}, and has named another one before")
+        raise Refused(
+            f"the server presents `{name}` as client {number}, which contradicts the names and numbers that it gave"
+            " before"
+        )
     before = known.get(str(number))
     if before not in (None, identity.hex()):
         own.vault.write(_EARLIER, json.dumps(_read(own, _EARLIER) | {before: number}).encode())
@@ -91,8 +94,10 @@ def accept_card(card: bytes, own: Participant) -> None:
 
 
 def _signed(number: int, identity: bytes) -> bytes:
+    """Return the bytes that a certificate signs to vouch for a client's public key."""
     return b"quorate secure aggregation: public key of client " + struct.pack("<I", number) + identity
 
 
 def _read(own: Participant, name: str) -> dict[str, object]:
+    """Read a JSON object from the client's vault; empty if it is missing."""
     return dict(json.loads(own.vault.read(name) or b"{}"))

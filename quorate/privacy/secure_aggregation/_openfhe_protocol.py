@@ -124,6 +124,7 @@ class OpenFheProtocol:
 
 
 def _count(words: Words, clients: int) -> int:
+    """Return the number of ciphertexts needed for one client's packed words."""
     return ciphertexts(packing.length(words, largest_weight(clients)))
 
 
@@ -132,4 +133,5 @@ def _empty(*shape: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
 
 
 def _meta(*shape: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
+    """Return a tensor on the meta device, which only describes a shape and dtype."""
     return torch.empty(*shape, dtype=dtype, device="meta")

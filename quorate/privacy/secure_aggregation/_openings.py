@@ -1,4 +1,4 @@
-"""Openings of masks: what lets an auditor repeat how a client has protected one upload.
+"""Openings of masks: the secrets that let an auditor replay how a client protected one upload.
 
 A client derives all randomness of an upload from one secret, the root. Given the root, the auditor runs the protocol's
 own code again, and obtains the same masks, and the same encrypted seeds or shares. It can't sign for the client, so it
@@ -33,7 +33,7 @@ _HEAD = struct.Struct(f"<{KEY_BYTES}sI")  # the root, and the number of rows of 
 
 
 def count_opening_bytes(protocol: SecureAggregation, clients: int) -> int:
-    """Return the length of what `open_masks` returns."""
+    """Return the size in bytes of the opening that `open_masks` returns."""
     if not isinstance(protocol, Pairwise):
         return _HEAD.size
     (rows,) = protocol.request_like("shares", (), clients)["keys"]
@@ -41,7 +41,7 @@ def count_opening_bytes(protocol: SecureAggregation, clients: int) -> int:
 
 
 def make_repeatable(protocol: SecureAggregation, kind: str, own: Participant) -> Participant:
-    """Return a client's view of a request of the protocol, with randomness that its next opening will reveal."""
+    """Return the participant with its randomness derived from the root secret, so an auditor can replay the request."""
     if not isinstance(protocol, Pairwise):
         return own  # the key of a key holder serves many rounds, and is never opened
     if kind == "keys":
@@ -51,13 +51,13 @@ def make_repeatable(protocol: SecureAggregation, kind: str, own: Participant) ->
 
 
 def forget_root(kind: str, own: Participant) -> None:
-    """Delete the root after a request that has ended the use of the secrets that follow from it."""
+    """Delete the round's root secret after the `survivors` request, when the derived secrets are no longer needed."""
     if kind == "survivors":
         own.vault.delete(_ROOT)
 
 
 def open_masks(protocol: SecureAggregation, own: Participant) -> tuple[Participant, bytes]:
-    """Return the view with which a client protects its next upload, and the secret opening of that upload's masks.
+    """Return a participant with replayable randomness for the next upload, and the secret opening of its masks.
 
     Raises:
         Refused: if the client has no masks for this round.
@@ -72,7 +72,7 @@ def open_masks(protocol: SecureAggregation, own: Participant) -> tuple[Participa
 
 
 def record_phase(transcripts: Mapping[int, bytes], phase: Phase, replies: Replies) -> dict[int, bytes]:
-    """Return the digests of what each client has exchanged with its neighbours, after a further phase of shares.
+    """Update each client's transcript digest with a `shares` phase, i.e. the data exchanged with its neighbours.
 
     The server passes them to the auditor: an upload must be masked by the secrets whose shares the neighbours hold.
     """
@@ -98,7 +98,7 @@ def repeat_participant(
     round: int,
     identity: bytes,
 ) -> Callable[[], Participant]:
-    """Return a function that makes the view which a client had when it protected an upload; each serves one `protect`.
+    """Rebuild a client's state before an upload from its opening; return a factory of copies, one per `protect` call.
 
     Args:
         opening: The result of the client's `open_masks`.
@@ -132,6 +132,7 @@ def repeat_participant(
         replace(Memory.read(own), stages=final).write(own)
 
     def make_view() -> Participant:
+        """Return a fresh copy of the rebuilt participant, with its own vault and replayed randomness."""
         copied = MemoryVault()
         copied.content.update(vault.content)
         return replace(own, vault=copied, random=_derive_random(root, "train"))
@@ -140,7 +141,7 @@ def repeat_participant(
 
 
 class _EarlierSignatures(Signer):
-    """Stands in for a client's private key: it returns those signatures that the client has made itself."""
+    """A `Signer` without the private key: it replays signatures that the client has already made."""
 
     def __init__(self, public: bytes, signatures: Sequence[bytes]) -> None:
         self._public, self._signatures = public, signatures
@@ -153,16 +154,17 @@ class _EarlierSignatures(Signer):
         for signature in self._signatures:
             if is_signed(self._public, content, signature):
                 return signature
-        raise Refused("the client has signed other keys or seeds than those that it opens")
+        raise Refused("the keys or seeds that the client has opened differ from those that it signed")
 
 
 def _derive_random(root: bytes, purpose: str) -> Callable[[int], bytes]:
-    """Return a source of pseudo-random bytes that follow from a secret."""
+    """Return a deterministic source of pseudorandom bytes, derived from a root secret and a purpose."""
     calls, label = itertools.count(), b"quorate opening 1 " + purpose.encode()
     return lambda count: hashlib.shake_256(root + struct.pack("<Q", next(calls)) + label).digest(count)
 
 
 def _digest(before: bytes, *tensors: Tensor) -> bytes:
+    """Extend the SHA-256 hash chain `before` with the contents of tensors."""
     parts = (hashlib.sha256(tensor.numpy().tobytes()).digest() for tensor in tensors)
     return hashlib.sha256(before + b"".join(parts)).digest()
 

@@ -19,7 +19,7 @@ def clients_at(stages: bytes, stage: int) -> list[int]:
 
 @lru_cache(maxsize=16)
 def ring_of(stages: bytes, round: int) -> tuple[list[int], dict[int, int]]:
-    """Return a round's clients in the order of the graph, in which the nearest are neighbours, and their places."""
+    """Return a round's clients in pseudorandom ring order (nearby clients are neighbours), and each one's position."""
     clients = clients_at(stages, KNOWN)
     seed = hashlib.sha256(LABEL + struct.pack(f"<Q{len(clients)}I", round, *clients)).digest()
     ring = sorted(clients, key=lambda client: hashlib.sha256(seed + struct.pack("<I", client)).digest())

@@ -1,4 +1,4 @@
-"""The keys of pairwise masks: what clients sign of them, and how two clients agree on a mask or a cipher."""
+"""Keys for pairwise masks: the payloads that clients sign, and how two clients agree on a mask or a cipher."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ class Keys:
     """A client's public keys of one round.
 
     Args:
-        identity: that verifies signatures.
-        share: to which shares are encrypted.
-        mask: for the masks that it shares with its neighbours.
-        signature: of the latter two.
+        identity: the key that verifies the client's signatures.
+        share: the key to which shares for this client are encrypted.
+        mask: the key from which the masks shared with neighbours are derived.
+        signature: the client's signature of `share` and `mask`.
     """
 
     identity: bytes
@@ -34,21 +34,23 @@ class Keys:
     signature: bytes = b""
 
     def signed(self, number: int, round: int) -> bytes:
-        """Return what the signature signs."""
+        """Return the bytes that a client signs to authenticate its share and mask keys in a round."""
         return LABEL + b"keys" + struct.pack("<IQ", number, round) + self.share + self.mask
 
     def listed(self, stages: bytes) -> bytes:
-        """Return what the client signs to confirm the survivors: its keys are new whenever a round begins anew."""
+        """Return the bytes that a client signs to confirm the survivors; they include its keys, new for each
+        attempt.
+        """
         return LABEL + b"survivors" + self.share + self.mask + stages
 
 
 def public_key(private: bytes) -> bytes:
-    """Return the public key of a private one."""
+    """Return the X25519 public key for a private key."""
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
 def _agree(private: bytes, public: bytes, label: bytes) -> bytes:
-    """Return the key that two clients share, for one purpose."""
+    """Derive the key that two clients share for the purpose `label`, by X25519 key agreement and HKDF."""
     try:
         shared = X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError as error:
@@ -61,11 +63,13 @@ def mask_key_of(private: bytes, own: bytes, other: bytes) -> bytes:
 
     Args:
         own: the public key of `private`.
-        other: the other client's.
+        other: the other client's public key.
     """
     return _agree(private, other, b"mask" + min(own, other) + max(own, other))
 
 
 def cipher(private: bytes, public: bytes, direction: bytes) -> ChaCha20Poly1305:
-    """Return the cipher for one message; its nonce may be constant."""
+    """Return the cipher for one message of shares between two clients; its key is single-use, so the nonce may be
+    constant.
+    """
     return ChaCha20Poly1305(_agree(private, public, b"shares" + direction))

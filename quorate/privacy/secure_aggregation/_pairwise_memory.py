@@ -1,4 +1,4 @@
-"""What a client remembers of rounds with pairwise masks, so that it reveals no second sum, and no secret twice."""
+"""A client's persistent state for pairwise masks, which keeps it from revealing a second sum or a secret twice."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ _ROUND, _SURVIVORS = "pairwise round", "pairwise survivors"
 
 @dataclass(frozen=True)
 class Memory:
-    """What a client remembers of its newest round; secrets are deleted when they have been used.
+    """A client's stored state for its latest round; secrets are deleted once they have been used.
 
     Args:
-        share_key: private; decrypts shares.
-        mask_key: private; for the masks that it shares with its neighbours.
-        seed: of its own mask.
-        stages: the newest that it has accepted, one byte for each client.
-        keys: of the holders of its secrets, who are also those whose secrets it holds.
-        shares: of others' secrets, by owner: of both, until it has signed the survivors.
-        sealed: the encrypted shares of its own secrets, as it has sent them, until it has received those of others.
+        share_key: the private key that decrypts shares.
+        mask_key: the private key for the masks shared with neighbours.
+        seed: the seed of the client's own mask.
+        stages: the latest stage list that the client has accepted, one byte for each client.
+        keys: public keys of the clients that hold shares of this client's secrets; it holds shares of theirs in turn.
+        shares: shares of other clients' secrets, by owner; shares of both secrets until the client has signed the
+            survivors.
+        sealed: the encrypted shares of its own secrets as sent, kept until it has received the other clients' shares.
         masked: SHA-256 of the words that it has masked; empty if its masks are unused.
     """
 
@@ -43,19 +44,19 @@ class Memory:
 
     @property
     def stage(self) -> int:
-        """The newest stage of any client."""
+        """The most advanced stage that any client has reached."""
         return max(self.stages, default=ABSENT)
 
     def write(self, own: Participant) -> None:
-        """Replace what the client remembers."""
+        """Store this state in the client's vault, replacing the previous one."""
         own.vault.write(_ROUND, json.dumps(asdict(self), default=bytes.hex).encode())
 
     @staticmethod
     def read(own: Participant) -> Memory:
-        """Return what the client remembers.
+        """Load the client's state for the current round from its vault.
 
         Raises:
-            Refused: if it has taken no part in its present round.
+            Refused: if the client has sent no keys for the current round.
         """
         stored = json.loads(own.vault.read(_ROUND) or b"{}")
         if stored.get("round") != own.round:
@@ -75,7 +76,7 @@ class Memory:
 
 
 def new_keys(own: Participant) -> bytes:
-    """Begin a round, or begin it anew: earlier secrets are forgotten.
+    """Start or restart a round: replace the client's secrets with new ones, and return its signed public keys.
 
     Raises:
         Refused: if the client has signed survivors of the round, so that a part of their sum may have been revealed.
@@ -90,7 +91,7 @@ def new_keys(own: Participant) -> bytes:
 
 
 def require_next(stages: bytes, stage: int, memory: Memory, own: Participant) -> None:
-    """Refuse stages that don't follow from those before by clients that have reached the next one."""
+    """Raise `Refused` unless the new stage list equals the accepted one, with some clients advanced to `stage`."""
     if memory.stage != stage - 1 or bytes(min(each, stage - 1) for each in stages) != memory.stages:
         raise Refused(
             f"the server's list of clients in round {own.round + 1} contradicts the one that client {own.number} has"
@@ -99,7 +100,7 @@ def require_next(stages: bytes, stage: int, memory: Memory, own: Participant) ->
 
 
 def require_only_list(stages: bytes, own: Participant) -> None:
-    """Refuse a second list of a round's survivors, whose sum would differ by single updates; record the first."""
+    """Record a round's survivor list, and refuse a different second one: the two sums would reveal single updates."""
     survivors = hashlib.sha256(bytes(stage == SURVIVED for stage in stages)).hexdigest()
     lists = _lists(own)
     if own.round <= max(lists, default=0) - _REMEMBERED:

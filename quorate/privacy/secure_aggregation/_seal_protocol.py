@@ -175,7 +175,7 @@ class SealProtocol:
 
 
 def _require_keys(announcement: Mapping[str, Message], threshold: int, own: Participant) -> tuple[Holders, Tensor]:
-    """Return the holders and their public keys.
+    """Verify the holders' signatures on their announced public keys; return the holders and the keys.
 
     Raises:
         Refused: if the server may have exchanged a key.
@@ -192,7 +192,7 @@ def _require_keys(announcement: Mapping[str, Message], threshold: int, own: Part
 
 
 class _HeldKey(NamedTuple):
-    """What a key holder stores of a set-up.
+    """The keys and metadata that a key holder stores for one set-up.
 
     Args:
         name: The digest that identifies the set-up.
@@ -213,7 +213,7 @@ _HELD_KEY = struct.Struct(f"<{DIGEST}sB{KEY_BYTES}s{8 * bfv.SECRET_KEY[0] * bfv.
 
 
 def _make_key(request: Mapping[str, Message], threshold: int, own: Participant) -> Mapping[str, Message]:
-    """Store a new secret key, and return its public key with a signature."""
+    """Generate and store a holder's BFV secret key, and return the public key with a signature."""
     holders, _ = require_holders(request["holders"][0], threshold, own)
     position, unsealer = find_position(holders, own)
     public, secret = bfv.generate_keys()
@@ -226,6 +226,7 @@ def _make_key(request: Mapping[str, Message], threshold: int, own: Participant) 
 
 
 def _load_key(own: Participant) -> _HeldKey:
+    """Load this holder's key from its vault; raise `Refused` if it has none for this run."""
     content = own.vault.read(_VAULT_ENTRY)
     if content is None or content[:DIGEST] != own.vault.read("homomorphic holders"):
         raise Refused(f"client {own.number} holds no key of this run")
@@ -249,13 +250,16 @@ def _open_seeds(request: Mapping[str, Message], key: _HeldKey) -> list[bytes | N
 
 
 def _require_uploads(request: Mapping[str, Message], own: Participant) -> None:
+    """Raise `Refused` if the request's list of uploads has inconsistent lengths or invalid client numbers."""
     uploads, proofs, sealed = request["uploads"]
     if not len(uploads) == len(proofs) == len(sealed) or ((uploads[:, 0] < 0) | (uploads[:, 0] >= own.clients)).any():
-        raise Refused(f"the server's list of uploads is not one of the {own.clients} clients")
+        raise Refused(
+            f"the server's list of uploads is malformed, or names a client outside the {own.clients} of this run"
+        )
 
 
 def _check_uploads(request: Mapping[str, Message], own: Participant) -> Mapping[str, Message]:
-    """Return which uploads are not valid, by numbers of `_FAULTS`; or, if the server asks for that, sign their sum.
+    """As a key holder, return each upload's index in `_FAULTS`; or, if the server asks for it, sign the sum.
 
     Raises:
         Refused: if the sum would reveal too much.
@@ -274,15 +278,15 @@ def _check_uploads(request: Mapping[str, Message], own: Participant) -> Mapping[
 
 
 def _decrypt_share(request: Mapping[str, Message], threshold: int, own: Participant) -> Mapping[str, Message]:
-    """Return this holder's share of a sum that enough holders have signed.
+    """Decrypt and unmask this holder's share of a sum that enough holders have signed.
 
     Raises:
-        Refused: if they have not, if it would reveal too much, or if the ciphertexts are not that sum.
+        Refused: if too few holders have signed the sum, it would reveal too much, or the ciphertexts don't match it.
     """
     key, (ciphertexts,) = _load_key(own), request["sum"]
     _require_uploads(request, own)
     if not torch.equal(digests(ciphertexts[None])[0], request["digests"][0][key.position]):
-        raise Refused("the server has not sent the sum whose digests it names")
+        raise Refused("the sum that the server has sent does not match its digests")
     content = _label_sum(accept_sum(request, own))
     signatures = zip(key.identities, request["signatures"][0], strict=True)
     if sum(is_signed(identity, content, _to_bytes(row)) for identity, row in signatures) < threshold:
@@ -369,6 +373,7 @@ def _collect_signatures(
 
 
 def _require_holders_left(count: int, threshold: int) -> None:
+    """Raise `NotRecoverable` if fewer than `threshold` key holders remain."""
     if count < threshold:
         raise NotRecoverable(f"{count} key holders take part, and {threshold} are needed")
 
@@ -379,15 +384,17 @@ def _count_ciphertexts(words: Words, clients: int) -> int:
 
 
 def _label_key(name: bytes, digest: bytes) -> bytes:
+    """Return the bytes that a holder signs to authenticate its public key."""
     return b"quorate encrypted shares: key " + name + digest
 
 
 def _label_seed(name: bytes, client: int, identity: bytes) -> bytes:
-    """Return what a sealed seed is bound to, so that no other client can pass it off as its own."""
+    """Return the label that binds a sealed seed to its client, so that no other client can pass it off as its own."""
     return b"quorate encrypted shares: seed " + name + client.to_bytes(8, "little") + identity
 
 
 def _label_sum(name: bytes) -> bytes:
+    """Return the bytes that a holder signs to approve a sum."""
     return b"quorate encrypted shares: sum " + name
 
 

@@ -25,8 +25,8 @@ def split(secret: bytes, threshold: int, points: Sequence[int], random: Callable
 
     Args:
         threshold: number of shares that reveal the secret.
-        points: different integers from 1.
-        random: returns so many random bytes.
+        points: the evaluation points: distinct integers, at least 1.
+        random: function that returns n random bytes.
     """
     drawn = random(_COEFFICIENT_BYTES * (threshold - 1))
     coefficients = [int.from_bytes(secret, "little")]
@@ -41,7 +41,7 @@ def split(secret: bytes, threshold: int, points: Sequence[int], random: Callable
 
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
-    """Return the secret, given as many shares as its threshold, by their points.
+    """Reconstruct the secret from a threshold number of shares, keyed by their evaluation points.
 
     Raises:
         DataError: if the shares belong to different secrets, or have been altered; it is not always noticed.
@@ -56,6 +56,7 @@ def combine(shares: Mapping[int, bytes]) -> bytes:
 
 @lru_cache(maxsize=256)
 def _powers(point: int, count: int) -> list[int]:
+    """Return the first `count` powers of a point modulo the prime, starting with exponent 0."""
     return [pow(point, exponent, PRIME) for exponent in range(count)]
 
 

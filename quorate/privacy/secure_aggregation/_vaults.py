@@ -1,4 +1,4 @@
-"""Vaults: where a client keeps the secrets of a protocol, in memory or in a folder; and its identity."""
+"""Vaults that store a client's protocol secrets in memory or in a folder, and the client's identity key."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class SimulatedSecrets:
 
     Args:
         clients: number of all clients.
-        settings: of [privacy].
+        settings: the recipe's [privacy] settings.
     """
 
     def __init__(self, clients: int, settings: PrivacySettings) -> None:
@@ -73,7 +73,7 @@ class SimulatedSecrets:
         self._known: dict[int, tuple[MemoryVault, Signer]] = {}
 
     def participant(self, number: int, round: int) -> Participant:
-        """Return a client's view of a round."""
+        """Return a client's `Participant` for a round, creating its identity and vault on first use."""
         if number not in self._known:
             self._add(number, {_IDENTITY: os.urandom(KEY_BYTES)})
         vault, signer = self._known[number]
@@ -87,19 +87,20 @@ class SimulatedSecrets:
         }
 
     def load(self, state: Mapping[str, Mapping[str, str]]) -> None:
-        """Continue with the secrets that `state` returned."""
+        """Restore the secrets that `state` returned."""
         self._known.clear()
         for number, secrets in state.items():
             self._add(int(number), {name: b64decode(text) for name, text in secrets.items()})
 
     def _add(self, number: int, secrets: Mapping[str, bytes]) -> None:
+        """Register a client with a vault that holds these secrets, and a signer for its identity key."""
         vault = MemoryVault()
         vault.content.update(secrets)
         self._known[number] = vault, Signer(secrets[_IDENTITY])
 
 
 def simulated_participants(clients: int, settings: PrivacySettings) -> Participants:
-    """Return the views of clients in one process, each with its own identity and vault."""
+    """Return a factory of `Participant`s for simulated clients, each with its own identity and vault."""
     return SimulatedSecrets(clients, settings).participant
 
 
@@ -109,8 +110,8 @@ class ClientSecrets:
     Args:
         home: the client's folder; the key in it, `identity.key`, is created if it is missing.
         clients: number of all clients.
-        settings: of [privacy].
-        certificate: signs the identity if it has changed; None: nobody accepts another one.
+        settings: the recipe's [privacy] settings.
+        certificate: the certificate that signs a changed identity; None: other clients accept no new identity.
     """
 
     def __init__(
@@ -123,18 +124,18 @@ class ClientSecrets:
         self._members = None if settings.members is None else tuple(map(bytes.fromhex, settings.members))
 
     def enter(self, folder: Path) -> None:
-        """Use the vault in the folder of a run."""
+        """Switch to the vault in the `secrets` subfolder of a run folder."""
         self._vault = FolderVault(folder / "secrets")
 
     def participant(self, number: int, round: int) -> Participant:
-        """Return the client's view of a round."""
+        """Return this client's `Participant` for a round."""
         least = self._settings.min_clients
         own = self._vault, self.signer, os.urandom, self._members, self._certificate
         return Participant(number, self._clients, round, least, *own)
 
 
 def identity(home: Path) -> Signer:
-    """Return the identity of the client in a folder, by which others recognise it; it is created if it is missing."""
+    """Load the signing key that identifies the client from its folder, creating the key if it is missing."""
     return Signer(load_private_key(home / "identity.key"))
 
 
@@ -150,5 +151,5 @@ def load_private_key(path: Path) -> bytes:
     require_private(path)
     content = read_bounded(path, 4 * KEY_BYTES, "key").decode("ascii", "replace").strip()
     if len(content) != 2 * KEY_BYTES or set(content) - set("0123456789abcdef"):
-        raise DataError(f"`{path}` is no key of {2 * KEY_BYTES} hexadecimal digits", "restore it from a backup")
+        raise DataError(f"`{path}` is not a key of {2 * KEY_BYTES} hexadecimal digits", "restore it from a backup")
     return bytes.fromhex(content)

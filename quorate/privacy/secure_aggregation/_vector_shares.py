@@ -23,7 +23,7 @@ _UNBIASED = 2**64 - 2**64 % PLAIN_MODULUS  # the remainders of the numbers below
 
 
 def expand_seed(seed: bytes, shape: Sequence[int]) -> Tensor:
-    """Return uniform residues from the stream of AES-256 in counter mode."""
+    """Expand a seed into uniform residues modulo the plaintext modulus, with AES-256 in counter mode."""
     stream = Cipher(algorithms.AES(seed), modes.CTR(bytes(16))).encryptor()
     parts, missing = [], prod(shape)
     while missing:
@@ -34,11 +34,11 @@ def expand_seed(seed: bytes, shape: Sequence[int]) -> Tensor:
 
 
 def split(secrets: Tensor, holders: int, threshold: int, random: Callable[[int], bytes]) -> Iterator[Tensor]:
-    """Yield the share of each holder in turn.
+    """Split integer secrets into Shamir shares, and yield each holder's share in turn.
 
     Args:
         secrets: Integers of less than 62 bits, which may be negative.
-        random: A function that returns so many random bytes.
+        random: A function that returns n random bytes.
     """
     coefficients = [*(expand_seed(random(SEED_BYTES), secrets.shape) for _ in range(threshold - 1)), secrets]
     for point in range(1, holders + 1):
@@ -59,6 +59,7 @@ def combine(shares: Mapping[int, Tensor]) -> Tensor:
 
 
 def _multiply(residues: Tensor, factor: int) -> Tensor:
+    """Multiply residues by a factor modulo the plaintext modulus, in 16-bit limbs to avoid int64 overflow."""
     product = torch.zeros_like(residues)
     for shift in reversed(range(0, factor.bit_length(), _LIMB_BITS)):
         limb = factor >> shift & (1 << _LIMB_BITS) - 1

@@ -22,8 +22,8 @@ class EncryptedProofs:
 
     Args:
         key_holder: The number of the client that holds the secret keys; it must not collude with the server.
-        share: The share of the uploads that are drawn for a check, in (0, 1].
-        repeats: The number of uploads that a client signs in addition to one for each round, for repeated requests.
+        share: The fraction of the uploads that are drawn for a check, in (0, 1].
+        repeats: The number of extra uploads that a client will sign, beyond one per round, when requests are repeated.
 
     Raises:
         RecipeError: If a setting is out of range.
@@ -36,18 +36,21 @@ class EncryptedProofs:
     def __post_init__(self) -> None:
         if not 0 < self.share <= 1:
             raise RecipeError(
-                f"`share` is the share of uploads that are checked, in (0, 1]; got {self.share}", "share = 1.0"
+                f"`share` is the fraction of uploads that are checked, and must be in (0, 1]; got {self.share}",
+                "share = 1.0",
             )
         if self.repeats < 0:
-            raise RecipeError(f"`repeats` is a number of uploads, not negative; got {self.repeats}", "repeats = 10")
+            raise RecipeError(
+                f"`repeats` is a number of uploads, and must not be negative; got {self.repeats}", "repeats = 10"
+            )
 
     @property
     def per_round(self) -> bool:
-        """Clients are prepared once: each can encrypt with the key holder's public keys."""
+        """False: clients are prepared only once, because each can encrypt with the key holder's public keys."""
         return False
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
-        """Refuse a key holder that is no client."""
+        """Raise `RecipeError` if `key_holder` is not a valid client number."""
         if not 0 <= self.key_holder < clients:
             raise RecipeError(
                 f"`key_holder` is the number of a client, 0 to {clients - 1}; got {self.key_holder}", "key_holder = 0"

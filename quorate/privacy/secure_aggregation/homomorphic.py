@@ -59,7 +59,7 @@ class Homomorphic:
 
     @property
     def per_round(self) -> bool:
-        """Clients are prepared once: each can encrypt with the holders' public keys."""
+        """False: clients are prepared only once, because each can encrypt with the holders' public keys."""
         return False
 
     @property
@@ -69,6 +69,7 @@ class Homomorphic:
 
     @property
     def _names_openfhe(self) -> bool:
+        """Whether the recipe selects OpenFHE explicitly, with `library` or `python`."""
         return self.library == "openfhe" or self.python is not None
 
     @property
@@ -82,23 +83,35 @@ class Homomorphic:
 
     @property
     def follows_server(self) -> bool:
-        """Whether a client uses OpenFHE if its server does, as those of earlier releases do with the same recipe."""
+        """Whether a client switches to OpenFHE if its server uses it, as servers of earlier releases do with this
+        recipe.
+        """
         return self.library is None and self.python is None
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
-        """Refuse numbers with which nothing would be protected, or no sum could be computed."""
+        """Validate the library, holders, threshold and sum size; raise if nothing is protected or no sum is
+        possible.
+        """
         n, t = self._numbers(clients)
         if self.library == "seal" and self.python is not None:
-            raise RecipeError('`python` names the Python that runs OpenFHE, but `library` is "seal"', "leave out one")
+            raise RecipeError(
+                '`python` names the Python that runs OpenFHE, but `library` is "seal"', "remove one of the two settings"
+            )
         if n < 1:
             raise RecipeError(f"`holders` is a number of clients, at least 1; got {n}", f"holders = {min(5, clients)}")
         if n > clients:
-            raise RecipeError(f"{n} key holders are more than {clients} clients", f"holders = {min(5, clients)}")
+            raise RecipeError(
+                f"there are more key holders ({n}) than clients ({clients})", f"holders = {min(5, clients)}"
+            )
         if not n < 2 * t <= 2 * n:  # else two groups could decrypt different sums
-            raise RecipeError(f"threshold = {t} is no majority of holders = {n}", f"threshold = {n // 2 + 1}")
+            raise RecipeError(
+                f"threshold = {t} must be more than half of holders = {n}, and at most all of them",
+                f"threshold = {n // 2 + 1}",
+            )
         if (keys := OpenFheProtocol(n, t, None).keys if self._names_openfhe else n) > MOST_KEYS:
             raise RecipeError(
-                f"{t} of {n} key holders need {keys} keys, and {MOST_KEYS} are possible", f"holders = {min(7, clients)}"
+                f"a threshold of {t} of {n} key holders needs {keys} keys, but at most {MOST_KEYS} are supported",
+                f"holders = {min(7, clients)}",
             )
         if not 2 <= minimum <= cohort:
             raise RecipeError(f"a sum of {minimum} to {cohort} updates can't be protected", "a minimum of 2 or more")
@@ -106,7 +119,7 @@ class Homomorphic:
             raise RecipeError(f"a sum of {cohort} encrypted updates is too large", f"at most {most} updates")
 
     def require_installed(self) -> None:
-        """Refuse to go on without the library. Reading a recipe doesn't, so that stored runs open on any machine.
+        """Raise if the encryption library is missing. Reading a recipe skips this, so stored runs open on any machine.
 
         Raises:
             RunError: with the command that installs it.
@@ -134,45 +147,46 @@ class Homomorphic:
         }
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
-        """Describe the holders and their public keys."""
+        """Return the schema of the announcement: the holders and their public keys."""
         return self._select(clients).announcement_like()
 
     def protected_like(self, words: Words, clients: int) -> Message:
-        """Describe an upload: the numbers of the key holders, a proof, and ciphertexts."""
+        """Return the schema of an upload: the key holders' numbers, a proof, and ciphertexts."""
         return self._select(clients).protected_like(words, clients)
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the requests of a phase."""
+        """Return the schema of the requests in a phase of this kind."""
         return self._select(clients).request_like(kind, words, clients)
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the replies of a phase."""
+        """Return the schema of the replies in a phase of this kind."""
         return self._select(clients).reply_like(kind, words, clients)
 
     def _numbers(self, clients: int) -> tuple[int, int]:
-        """Return n and t."""
+        """Return the number of key holders n and the threshold t, with defaults filled in."""
         n = min(_HOLDERS, clients) if self.holders is None else self.holders
         return n, n // 2 + 1 if self.threshold is None else self.threshold
 
     def _select(self, clients: int, *, server_uses_openfhe: bool = False) -> SealProtocol | OpenFheProtocol:
+        """Return the OpenFHE or the SEAL implementation, depending on the settings and the server's library."""
         if self.uses_openfhe or (server_uses_openfhe and self.follows_server):
             return OpenFheProtocol(*self._numbers(clients), self.python)
         return SealProtocol(*self._numbers(clients))
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
-        """Return the encrypted words."""
+        """Encrypt a client's integer update with the announced public keys."""
         is_joint = announcement["key"][0].dim() == len(PUBLIC_KEY)  # SEAL's keys have a dimension for the holders
         return self._select(own.clients, server_uses_openfhe=is_joint).protect(words, announcement, own)
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
-        """Carry out a request to a key holder."""
+        """Compute a key holder's reply to the server's request."""
         protocol = self._select(own.clients, server_uses_openfhe=not _OPENFHE_TENSORS.isdisjoint(request))
         return protocol.reply(kind, request, own)
 
     def prepare(
         self, round: int, clients: Sequence[int], size: int
     ) -> Steps[tuple[Sequence[int], Mapping[str, Message]]]:
-        """Let the first clients make keys; those that are not present yet are waited for."""
+        """Have the first clients generate keys as holders, waiting for any that are not connected yet."""
         candidates = [*clients, *(each for each in range(size) if each not in clients)]
         return clients, (yield from self._select(size).set_up(candidates))
 
@@ -183,7 +197,9 @@ class Homomorphic:
     def renew(
         self, announcement: Mapping[str, Message], lost: Collection[int], present: Sequence[int], size: int
     ) -> Steps[Mapping[str, Message]]:
-        """Let clients make new keys, if fewer than t holders are left that can decrypt with the present ones."""
+        """Set up new keys if fewer than t holders of the current keys remain; else return the announcement
+        unchanged.
+        """
         left = [each for each in self.identities(announcement) if each not in lost]
         if len(left) >= self._numbers(size)[1]:
             return announcement

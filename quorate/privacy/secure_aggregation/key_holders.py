@@ -60,11 +60,12 @@ _FAULTS = ("", "its masks are not made as the protocol says", "its public key ha
 
 @dataclass(frozen=True)
 class KeyHolders:
-    """Masks whose sum t of n key holders reveal, who are clients of the federation.
+    """Secure aggregation by masks whose sum is revealed by t of n key holders, who are clients of the federation.
 
     Args:
-        holders: n, the first clients that are there, or a list of their numbers; None: 5, or all if there are fewer.
-        threshold: t, holders that are needed for a sum, more than half of n; None: all but one.
+        holders: the number of key holders n, taken from the first clients to connect, or a list of client numbers;
+            None: 5, or all clients if there are fewer.
+        threshold: the number of holders t needed to reveal a sum, more than half of n; None: all but one.
         per_round: whether clients are prepared anew in each round: a property of the protocol, not to be changed.
     """
 
@@ -73,12 +74,12 @@ class KeyHolders:
     per_round: bool = False
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
-        """Refuse a threshold that lets the server obtain two sums, and numbers of holders that take too many masks."""
+        """Validate `holders` and `threshold`: the server must not obtain two sums, and masks must not be too many."""
         n, t = self._numbers(clients)
         if not 1 <= n <= clients or {*self._members(clients)} - {*range(clients)} or len({*self._members(clients)}) < n:
             raise RecipeError(
-                f"`holders` is a number of the {clients} clients, or a list of different ones, counted from 0; got"
-                f" {self.holders}",
+                f"`holders` must be a count of up to {clients} clients, or a list of distinct client numbers counted"
+                f" from 0; got {self.holders}",
                 f"holders = {min(5, clients)}",
             )
         if not n // 2 < t <= n:
@@ -108,30 +109,32 @@ class KeyHolders:
         }
 
     def _numbers(self, clients: int) -> tuple[int, int]:
+        """Return the number of key holders n and the threshold t, with defaults filled in."""
         n = len(self._members(clients))
         return n, max(n // 2 + 1, n - 1) if self.threshold is None else self.threshold
 
     def _members(self, clients: int) -> Sequence[int]:
-        """Return the holders' numbers."""
+        """Return the client numbers of the configured key holders."""
         if isinstance(self.holders, tuple):
             return self.holders
         return range(min(_HOLDERS, clients) if self.holders is None else self.holders)
 
     def _groups(self, clients: int) -> _Groups:
+        """Return the groups of key holders that each share one mask stream."""
         return _Groups(*self._numbers(clients))
 
     # Shapes.
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
-        """Describe the holders' keys, one row each."""
+        """Return the schema of the announcement: one row of public keys for each holder."""
         return {"holders": (torch.empty(self._numbers(clients)[0], _HOLDER.size, dtype=torch.uint8),)}
 
     def protected_like(self, words: Words, clients: int) -> Message:
-        """Describe the masked words, and the envelope with the encrypted seeds."""
+        """Return the schema of an upload: the masked words, and the envelope with the encrypted seeds."""
         return (*words, torch.empty(self._groups(clients).envelope_bytes, dtype=torch.uint8))
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the envelopes of a set of uploads, with their weights, and which streams to add up."""
+        """Return the schema of a request: the uploads' envelopes and weights, and which mask streams to add up."""
         if kind == "keys":
             return {}
         groups = self._groups(clients)
@@ -141,7 +144,7 @@ class KeyHolders:
         return {"uploads": uploads, **streams}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe a holder's key, the uploads that it can't use, or the sum of its streams."""
+        """Return the schema of a holder's reply: its key, the uploads that it can't use, or the sum of its masks."""
         if kind == "keys":
             return {"key": (torch.empty(_HOLDER.size, dtype=torch.uint8),)}
         if kind == "survivors":
@@ -155,10 +158,14 @@ class KeyHolders:
         groups = self._groups(own.clients)
         holders = [_HOLDER.unpack(bytes(row.tolist())) for row in announcement["holders"][0]]
         if len(holders) != groups.n or len({holder[0] for holder in holders}) != groups.n:
-            raise Refused(f"the server names {len(holders)} key holders; the recipe has {groups.n} different ones")
+            raise Refused(
+                f"the server names {len(holders)} key holders, but the recipe requires {groups.n} distinct ones"
+            )
         for number, key, identity, signature in holders:
             if own.members is None and number == own.number and identity != own.signer.public:
-                raise Refused(f"client {number} has a new public key, and takes part when the others know it")
+                raise Refused(
+                    f"client {number} has a new public key, and can take part once the other clients have received it"
+                )
             require_member(own, number, identity)
             if not is_signed(identity, _LABEL + struct.pack("<I", number) + key, signature):
                 raise Refused(f"the key of holder {number} is not signed by client {number}")
@@ -177,7 +184,7 @@ class KeyHolders:
         return (*words, _to_tensor(content + own.signer.sign(label + content)))
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
-        """Carry out a key holder's part."""
+        """Compute a key holder's reply: its signed key, the faults of the uploads, or the weighted sum of its masks."""
         if kind == "keys":
             key = _holder_key(own, create=True)
             signed = own.signer.sign(_LABEL + struct.pack("<I", own.number) + key.public)
@@ -199,7 +206,7 @@ class KeyHolders:
         return {"masks": total}
 
     def _open(self, envelope: bytes, own: Participant) -> _Envelope | int:
-        """Return an envelope's content, or the number of its fault in `_FAULTS`."""
+        """Verify and decrypt an upload's envelope; return its content, or the index of its fault in `_FAULTS`."""
         groups = self._groups(own.clients)
         content, signature = envelope[:-SIGNATURE_BYTES], envelope[-SIGNATURE_BYTES:]
         number, round = struct.unpack_from("<IQ", content)
@@ -213,7 +220,7 @@ class KeyHolders:
         at = 12 + KEY_BYTES
         holders = struct.unpack_from(f"<{groups.n}I", content, at)
         if own.number not in holders:
-            raise Refused(f"client {own.number} is no key holder of these uploads")
+            raise Refused(f"client {own.number} is not a key holder for these uploads")
         place, at = holders.index(own.number), at + 4 * groups.n
         digests = [content[at + 32 * group : at + 32 * (group + 1)] for group in range(len(groups.members))]
         start = at + 32 * len(digests) + place * groups.sealed_bytes
@@ -229,7 +236,7 @@ class KeyHolders:
     def _require_revealable(
         self, uploads: Sequence[_Envelope], asked: int, weights: list[int], own: Participant
     ) -> None:
-        """Refuse sums that would reveal single updates; record the others before anything is revealed."""
+        """Refuse a sum that would reveal single updates; otherwise record it in the vault before it is revealed."""
         if len(uploads) < asked:
             raise Refused(f"{asked - len(uploads)} of {asked} uploads are not valid")
         if (clients := len({each.number for each in uploads})) < own.minimum:  # a client may have had two identities
@@ -238,7 +245,7 @@ class KeyHolders:
                 f"more clients in a round, or `min_clients = {max(2, clients)}` in [privacy] for all",
             )
         if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
-            raise Refused(f"the weights of a sum are 1 .. {MAX_WEIGHT}, but the server asks for {weights}")
+            raise Refused(f"weights in a sum must be 1 .. {MAX_WEIGHT}, but the server asks for {weights}")
         latest = max(own.round, int(own.vault.read(_LATEST) or 0))
         if any(each.round < latest - _REMEMBERED for each in uploads):
             raise Refused(f"an upload is more than {_REMEMBERED} rounds old")
@@ -263,7 +270,7 @@ class KeyHolders:
     def prepare(
         self, round: int, clients: Sequence[int], size: int
     ) -> Steps[tuple[Sequence[int], Mapping[str, Message]]]:
-        """Collect the keys of all holders: of the first n clients or, if one of them is away, of the first to come."""
+        """Collect the holders' keys: from the first n clients or, if one of them is absent, the first n to connect."""
         holders, nothing = self._members(size), dict[str, Message]()
         if isinstance(self.holders, tuple) or {*holders} <= {*clients}:
             keys = _valid((yield Phase("keys", dict.fromkeys(holders, nothing), patient=True)))
@@ -274,7 +281,7 @@ class KeyHolders:
         missing = [str(holder) for holder in holders if holder not in keys]
         if missing:
             raise NotRecoverable(
-                f"the key holders are clients {', '.join(map(str, holders))}, and without a reply are"
+                f"the key holders are clients {', '.join(map(str, holders))}, but there is no reply from"
                 f" {', '.join(missing)}",
                 'start them, or name others: secure_aggregation = {name = "key_holders", holders = [...]}',
             )
@@ -288,7 +295,9 @@ class KeyHolders:
     def renew(
         self, announcement: Mapping[str, Message], lost: Collection[int], present: Sequence[int], size: int
     ) -> Steps[Mapping[str, Message]]:
-        """Collect the keys of lost holders anew; if fewer than t are left, replace some, or wait for any client."""
+        """Ask lost holders for new keys; if fewer than t holders remain, replace some, waiting for clients if
+        needed.
+        """
         (rows,), nothing, (n, t) = announcement["holders"], dict[str, Message](), self._numbers(size)
         places = {number: place for place, number in enumerate(self.identities(announcement))}
         replies = yield Phase("keys", {each: nothing for each in places if each in lost and each in present})
@@ -330,7 +339,7 @@ class KeyHolders:
         chosen_by = [struct.unpack_from(f"<{groups.n}I", row.numpy().tobytes(), 12 + KEY_BYTES) for row in rows]
         ((holders, _),) = Counter(chosen_by).most_common(1)
         if late := [upload.client for upload, each in zip(uploads, chosen_by, strict=True) if each != holders]:
-            raise InvalidUploads(dict.fromkeys(late, "it was masked for key holders that are replaced"))
+            raise InvalidUploads(dict.fromkeys(late, "it was masked for key holders that have since been replaced"))
         agreeing, others = list[int](), list(holders)
         faults = dict[int, str]()
         while len(agreeing) < groups.t <= len(agreeing) + len(others):
@@ -371,11 +380,11 @@ class KeyHolders:
 
 @dataclass(frozen=True)
 class _Envelope:
-    """What a holder learns of an upload.
+    """The content of an upload's envelope, as decrypted by one key holder.
 
     Args:
         digest: SHA-256 of the envelope.
-        seeds: of the streams that the holder knows, by group.
+        seeds: seeds of the mask streams that the holder knows, by group.
     """
 
     number: int
@@ -398,22 +407,22 @@ class _Groups:
         return list(combinations(range(self.n), self.n - self.t + 1))
 
     def of(self, holder: int) -> list[int]:
-        """Return the groups of a holder."""
+        """Return the indices of the groups that a holder belongs to."""
         return [group for group, members in enumerate(self.members) if holder in members]
 
     @property
     def sealed_bytes(self) -> int:
-        """Length of the seeds that are encrypted to one holder."""
+        """Size in bytes of the encrypted seeds for one holder."""
         return SEALED_BYTES + KEY_BYTES * comb(self.n - 1, self.n - self.t)
 
     @property
     def envelope_bytes(self) -> int:
-        """Length of an envelope."""
+        """Size in bytes of an upload's envelope."""
         own = 12 + KEY_BYTES + 4 * self.n + 32 * len(self.members)
         return own + self.n * self.sealed_bytes + SIGNATURE_BYTES
 
     def shared_out(self, groups: Iterable[int], able: Sequence[int]) -> dict[int, list[int]]:
-        """Distribute groups among as few holders as possible, the first ones; {} if a group has no able one."""
+        """Assign each group to an available member, preferring the first t in `able`; {} if a group has none."""
         shares: dict[int, list[int]] = {}
         for group in groups:
             within = [holder for holder in able if holder in self.members[group]]
@@ -425,7 +434,7 @@ class _Groups:
 
 
 def _valid(replies: Replies) -> dict[int, Tensor]:
-    """Return the keys that holders have sent, without those that no client would accept."""
+    """Return the keys in the holders' replies, dropping those with a wrong client number or signature."""
     found = {}
     for holder, reply in replies.items():
         number, key, identity, signature = _HOLDER.unpack(reply["key"][0].numpy().tobytes())
@@ -435,6 +444,7 @@ def _valid(replies: Replies) -> dict[int, Tensor]:
 
 
 def _label(number: int, round: int) -> bytes:
+    """Return the label that binds an upload's seeds and signature to a client and a round."""
     return _LABEL + struct.pack("<IQ", number, round)
 
 
@@ -443,19 +453,22 @@ def _to_tensor(content: bytes) -> Tensor:
 
 
 def _holder_key(own: Participant, create: bool = False) -> Unsealer:
+    """Load the key holder's private key from its vault; if it is missing, create it or raise `Refused`."""
     private = own.vault.read(_KEY)
     if private is None:
         if not create:
-            raise Refused(f"client {own.number} has lost its holder's key of this run")
+            raise Refused(f"client {own.number} has lost its key holder's key for this run")
         private = own.random(KEY_BYTES)
         own.vault.write(_KEY, private)
     return Unsealer(private)
 
 
 def _revealed_name(round: int) -> str:
+    """Return the name of the vault entry that records the sums revealed for a round."""
     return f"revealed {round}"
 
 
 def _revealed(own: Participant, round: int) -> dict[str, str]:
+    """Return, by client, the digest of the revealed sum that contained its upload of a round."""
     content = own.vault.read(_revealed_name(round))
     return {} if content is None else dict(json.loads(content))

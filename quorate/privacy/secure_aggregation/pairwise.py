@@ -62,13 +62,13 @@ _SEALED_BYTES = 2 * SHARE_BYTES + 16
 
 @dataclass(frozen=True)
 class Pairwise:
-    """Pairwise masks, of which no party knows all, and which cancel in the sum.
+    """Secure aggregation by pairwise masks, which cancel in the sum; no party knows all of them.
 
     Args:
-        neighbors: k, even: the clients with which each one shares masks and secrets; None: all of up to 160
-            clients, and 170 to 190 of more.
-        threshold: t, shares that recover a secret, of the k + 1 of its neighbours and itself, more than half of them;
-            None: the smallest number above two thirds.
+        neighbors: the number of neighbours k (even) with which each client shares masks and secrets; None: all others
+            for up to 160 clients, and 170 to 190 for more.
+        threshold: the number of shares t that recover a secret, more than half of the k + 1 held by a client and its
+            neighbours; None: the smallest number above two thirds.
         per_round: whether clients are prepared anew in each round: a property of the protocol, not to be changed.
     """
 
@@ -82,7 +82,7 @@ class Pairwise:
             raise RecipeError("the sum of one client's updates is that client's update", "at least 2 clients in a sum")
         if self.neighbors is not None and (self.neighbors < 2 or self.neighbors % 2):
             raise RecipeError(
-                f"`neighbors` is an even number from 2; got {self.neighbors}",
+                f"`neighbors` must be an even number, at least 2; got {self.neighbors}",
                 f"neighbors = {max(2, self.neighbors + 1)}",
             )
         holders, threshold = self._numbers(cohort)
@@ -109,13 +109,13 @@ class Pairwise:
         }
 
     def _numbers(self, selected: int) -> tuple[int, int]:
-        """Return how many clients hold shares of a secret, itself included, and how many of them recover it."""
+        """Return how many clients hold shares of a secret (including its owner), and how many shares recover it."""
         neighbors = 2 * ceil(2.5 * (28 + log(selected))) if self.neighbors is None else self.neighbors
         holders = min(selected, neighbors + 1)
         return holders, 2 * holders // 3 + 1 if self.threshold is None else self.threshold
 
     def _holders(self, client: int, stages: bytes, round: int, stage: int = KNOWN) -> list[int]:
-        """Return the holders of a client's secrets that have reached a stage: its neighbours and itself."""
+        """Return the holders of a client's secrets (its neighbours and itself) that have reached a stage."""
         ring, places = ring_of(stages, round)
         holders, _ = self._numbers(len(ring))
         first = places[client] - holders // 2
@@ -130,15 +130,15 @@ class Pairwise:
     # Shapes.
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
-        """Describe nothing: clients know their masks before they are asked to train."""
+        """Return an empty schema: clients know their masks before they are asked to train."""
         return {}
 
     def protected_like(self, words: Words, clients: int) -> Message:
-        """Describe the masked words, followed by the stages that the client knows, and its public key for masks."""
+        """Return the schema of an upload: the masked words, then the client's stage list and its public mask key."""
         return (*words, torch.empty(clients + KEY_BYTES, dtype=torch.uint8))
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe the clients' stages, and a row for each holder: its keys, encrypted shares or signature."""
+        """Return the schema of a request: the stage list, and each holder's keys, encrypted shares or signature."""
         stages = (torch.empty(clients, dtype=torch.uint8),)
         if kind == "shares":
             return {
@@ -151,7 +151,9 @@ class Pairwise:
         return {} if kind == "keys" else {"signatures": self._rows_like(SIGNATURE_BYTES, clients)}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Describe a client's keys, its encrypted shares, its signature of the survivors, or the shares it reveals."""
+        """Return the schema of a reply: the client's keys, encrypted shares, survivors' signature, or revealed
+        shares.
+        """
         if kind == "keys":
             return {"keys": (torch.empty(KEYS.size, dtype=torch.uint8),)}
         if kind == "shares":
@@ -161,12 +163,15 @@ class Pairwise:
         return {"shares": self._rows_like(SHARE_BYTES, clients)}
 
     def _rows_like(self, size: int, clients: int) -> Ragged:
+        """Return the schema of a table with up to one row of `size` bytes for each holder."""
         return Ragged((torch.empty(self._numbers(clients)[0], size, dtype=torch.uint8, device="meta"),))
 
     # The clients' half.
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
-        """Mask words in place; with the same keys, a client masks only the same words again, as after its crash."""
+        """Mask words in place. With the same keys, a client will only mask identical words again, e.g. after a
+        crash.
+        """
         memory, digest = Memory.read(own), hashlib.sha256()
         for part in words:
             digest.update(part.contiguous().numpy().data)
@@ -184,7 +189,9 @@ class Pairwise:
         return (*words, _to_tensor(memory.stages + public))
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
-        """Carry out a client's part of a phase."""
+        """Compute a client's reply in a phase: new keys, encrypted shares, a survivors' signature, or revealed
+        shares.
+        """
         if kind == "keys":
             return {"keys": (_to_tensor(new_keys(own)),)}
         memory = Memory.read(own)
@@ -199,7 +206,9 @@ class Pairwise:
         return {"sealed": _to_rows([], _SEALED_BYTES)}
 
     def _share(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> Ragged:
-        """Encrypt shares of both secrets to their holders, after checking the holders' keys."""
+        """Verify the holders' keys, split the client's seed and mask key into shares, and encrypt one for each
+        holder.
+        """
         if (
             memory.sealed
             and stages == memory.stages
@@ -213,8 +222,8 @@ class Pairwise:
         holders = self._require_enough(stages, KNOWN, own)
         if len(rows) != len(holders):
             raise Refused(
-                f"the server names {len(rows)} clients as holders of client {own.number}'s secrets, but in this round's"
-                f" graph they are {len(holders)}"
+                f"the server names {len(rows)} clients as holders of client {own.number}'s secrets, but this round's"
+                f" graph has {len(holders)}"
             )
         keys = {number: Keys(*KEYS.unpack(row)) for number, row in zip(holders, rows, strict=True)}
         for number, each in keys.items():
@@ -226,7 +235,7 @@ class Pairwise:
             require_member(own, number, each.identity)
         mine = keys[own.number]
         if mine != memory.keys[own.number]:
-            raise Refused(f"the server names other keys for client {own.number} than its newest ones")
+            raise Refused(f"the keys that the server names for client {own.number} are not its newest ones")
         threshold = self._threshold(stages)
         points = [number + 1 for number in holders]
         seeds, mask_keys = (split(secret, threshold, points, own.random) for secret in (memory.seed, memory.mask_key))
@@ -239,7 +248,7 @@ class Pairwise:
         return _to_rows(sealed, _SEALED_BYTES)
 
     def _receive(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> None:
-        """Decrypt and store the shares of others' secrets."""
+        """Decrypt and store the shares of other clients' secrets."""
         if stages == memory.stages:
             return  # a repeated request
         require_next(stages, SHARED, memory, own)
@@ -258,7 +267,7 @@ class Pairwise:
         replace(memory, stages=stages, shares=shares, share_key=b"", sealed=b"").write(own)
 
     def _sign(self, stages: bytes, memory: Memory, own: Participant) -> bytes:
-        """Sign the survivors, after deleting what may not be revealed with them."""
+        """Sign the survivor list, after deleting the secrets and shares that must not be revealed given that list."""
         if stages != memory.stages or memory.stage != SURVIVED:  # else a repeated request
             require_next(stages, SURVIVED, memory, own)
             self._require_enough(stages, SURVIVED, own)
@@ -271,7 +280,7 @@ class Pairwise:
         return own.signer.sign(memory.keys[own.number].listed(stages))
 
     def _reveal(self, signatures: list[bytes], memory: Memory, own: Participant) -> Ragged:
-        """Return the shares that belong to the signed list of survivors."""
+        """Return the stored shares, after verifying that enough neighbours have signed the same survivor list."""
         if memory.stage != SURVIVED:
             raise Refused(f"client {own.number} has signed no list of survivors of round {own.round + 1}")
         signers = self._holders(own.number, memory.stages, own.round, SURVIVED)
@@ -283,13 +292,13 @@ class Pairwise:
                 valid += 1
         if valid < threshold:
             raise Refused(
-                f"{valid} clients around client {own.number} have signed the same list of survivors, but"
-                f" {threshold} are needed"
+                f"{valid} clients in the neighbourhood of client {own.number} have signed the same list of survivors,"
+                f" but {threshold} are needed"
             )
         return _to_rows(memory.shares.values(), SHARE_BYTES)
 
     def _require_enough(self, stages: bytes, stage: int, own: Participant) -> list[int]:
-        """Return the holders of a client's secrets that have reached a stage, after refusing too few clients."""
+        """Return the holders of this client's secrets that have reached a stage; raise `Refused` if too few have."""
         reached = clients_at(stages, stage)
         if len(stages) != own.clients or max(stages) != stage or own.number not in reached:
             raise Refused(
@@ -303,7 +312,10 @@ class Pairwise:
         holders = self._holders(own.number, stages, own.round, stage)
         threshold = self._threshold(stages)
         if len(holders) < threshold:
-            raise Refused(f"{len(holders)} clients around client {own.number} take part, but {threshold} are needed")
+            raise Refused(
+                f"{len(holders)} clients in the neighbourhood of client {own.number} take part, but {threshold} are"
+                " needed"
+            )
         return holders
 
     # The server's half.
@@ -340,13 +352,13 @@ class Pairwise:
         return sorted(replies), {}
 
     def identities(self, announcement: Mapping[str, Message]) -> Mapping[int, bytes]:
-        """Return none: each round has new keys."""
+        """Return an empty mapping: there are no lasting key holders, as each round has new keys."""
         return {}
 
     def renew(
         self, announcement: Mapping[str, Message], lost: Collection[int], present: Sequence[int], size: int
     ) -> Steps[Mapping[str, Message]]:
-        """Change nothing."""
+        """Return the announcement unchanged: there are no lasting keys to renew."""
         yield from ()
         return announcement
 
@@ -368,7 +380,9 @@ class Pairwise:
         stages = Counter(head[:size] for head in heads.values()).most_common(1)[0][0]
         wrong = [client for client, head in heads.items() if head[:size] != stages or stages[client] != SHARED]
         if wrong:
-            raise InvalidUploads(dict.fromkeys(wrong, "its masks are for other clients than those of the round"))
+            raise InvalidUploads(
+                dict.fromkeys(wrong, "its masks were made for a different set of clients than this round's")
+            )
         stages = bytes(SURVIVED if client in heads else stage for client, stage in enumerate(stages))
         self._require_shares(len(heads), stages)
         survivors = {"stages": (_to_tensor(stages),)}
@@ -416,10 +430,10 @@ class Pairwise:
                 for other in self._holders(client, stages, round, SURVIVED):
                     add_mask(total, mask_key_of(secret, public, publics[other]), -1 if other > client else 1)
             except (DataError, Refused) as error:
-                raise NotRecoverable(f"the masks of client {client}: {error.problem}") from error
+                raise NotRecoverable(f"the masks of client {client} can't be removed: {error.problem}") from error
 
     def _require_shares(self, able: int, stages: bytes) -> None:
-        """Stop a round in which no secret could be recovered."""
+        """Raise `NotRecoverable` if fewer clients have replied than are needed to recover a secret."""
         if not able or able < self._threshold(stages):
             raise NotRecoverable(
                 f"{able} clients have replied, but {self._threshold(stages) if able else 2} are needed"
@@ -431,9 +445,11 @@ def _to_tensor(content: bytes) -> Tensor:
 
 
 def _to_rows(rows: Iterable[bytes], size: int) -> Ragged:
+    """Pack byte strings into a ragged uint8 table with rows of `size` bytes."""
     joined = b"".join(rows)
     return Ragged((_to_tensor(joined).view(-1, size) if joined else torch.empty(0, size, dtype=torch.uint8),))
 
 
 def _from_rows(message: Message) -> list[bytes]:
+    """Return the rows of a message's first tensor as byte strings."""
     return [row.tobytes() for row in message[0].numpy()]

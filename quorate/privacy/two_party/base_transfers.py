@@ -28,7 +28,9 @@ _POINT_BYTES = 33
 
 
 def send_keys(channel: Channel, random: Stream, count: int) -> Steps[list[tuple[bytes, bytes]]]:
-    """Return `count` pairs of keys of 32 bytes. The receiver learns one key of each pair."""
+    """Run `count` oblivious transfers as the sender, and return the pairs of 32-byte keys; the receiver learns one of
+    each.
+    """
     secret = _draw_private_key(random)
     own = _encode_point(secret.public_key())
     channel.write(np.frombuffer(own, np.uint8))
@@ -44,7 +46,9 @@ def send_keys(channel: Channel, random: Stream, count: int) -> Steps[list[tuple[
 
 
 def receive_keys(channel: Channel, random: Stream, choices: Array) -> Steps[list[bytes]]:
-    """Return the key that each of the bits `choices` (count,) selects from the sender's pair."""
+    """Run oblivious transfers as the receiver; return the key that each bit of `choices` (count,) selects from its
+    pair.
+    """
     yield
     encoded = bytes(channel.read((_POINT_BYTES,), np.uint8))
     sender, keys = _decode_point(encoded), []

@@ -20,7 +20,7 @@ SAME_VERSION = "use the same version of quorate on both machines"
 
 
 class Channel:
-    """The message that a party is writing, and the one that it has received last."""
+    """A party's message buffers: the outgoing message being written, and the last received one being read."""
 
     def __init__(self) -> None:
         self._written: list[Array] = []

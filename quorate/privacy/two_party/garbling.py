@@ -62,7 +62,8 @@ class Garbler:
         self.channel.write(_colour(wires).astype(np.uint8))
 
     def share(self, word: Array) -> Array:
-        """Return the masks r (...), uint32, with which the evaluator gets (x + r) mod 2^32.
+        """Convert garbled numbers x to additive shares: return the masks r (...), uint32; the evaluator gets (x + r)
+        mod 2^32.
 
         Args:
             word: The bits (bits, ..., 2) of unsigned numbers x, lowest first.
@@ -102,7 +103,7 @@ class Evaluator:
         return values
 
     def share(self, word: Array) -> Array:
-        """Return (x + r) mod 2^32, uint32; see `Garbler.share`."""
+        """Convert garbled numbers x to the evaluator's additive share (x + r) mod 2^32, uint32; see `Garbler.share`."""
         (hashed,) = self.hasher.hash(word)
         corrections = self.channel.read(word.shape[:-1], np.uint32) * _colour(word).astype(np.uint32)
         total: Array = (hashed[..., 0].astype(np.uint32) + corrections).sum(0, dtype=np.uint32)
@@ -110,6 +111,7 @@ class Evaluator:
 
 
 def _colour(labels: Array) -> Array:
+    """Return each label's colour: its lowest bit, which selects the row of a garbled table."""
     return labels[..., 0] & 1
 
 

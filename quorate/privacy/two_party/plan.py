@@ -105,7 +105,7 @@ class Plan:
 
 
 def compute_limit(bits: int) -> float:
-    """Return the bound on the magnitude of signed fixed-point numbers of so many bits."""
+    """Return the bound on the magnitude of signed fixed-point numbers with `bits` bits."""
     return 2.0 ** (bits - 1 - FRACTION)
 
 
@@ -138,10 +138,10 @@ def plan_model(model: nn.Module, shape: tuple[int, ...], largest_input: float) -
 
 
 def plan_layers(parts: Sequence[Plain], shape: tuple[int, ...], input_bits: int) -> Plan:
-    """Return the plan for layers with or without their weights.
+    """Divide layers, with or without their weights, into the stages of a two-party prediction plan.
 
     Raises:
-        RunError: if the layers don't fit together or are too large, or the model is no classifier.
+        RunError: if the layers don't fit together or are too large, or the model is not a classifier.
     """
     if input_bits not in _RING_BITS or not shape or min(shape) < 1:
         raise RunError(f"two-party prediction can't take inputs of shape {shape} with {input_bits} bits")
@@ -168,7 +168,8 @@ def plan_layers(parts: Sequence[Plain], shape: tuple[int, ...], input_bits: int)
     stages[-1] = replace(stages[-1], values=stages[-1].values + current[0])  # for the argmax
     if (values := max(stage.values for stage in stages)) > MAX_VALUES:
         raise RunError(
-            f"a layer of the model has {values} values for one input, and two-party prediction takes {MAX_VALUES}",
+            f"a layer of the model has {values} values for one input, and two-party prediction takes at most"
+            f" {MAX_VALUES}",
             "--protocol three-party",
         )
     return Plan(shape, input_bits, tuple(leading), tuple(stages), current[0])
@@ -223,6 +224,7 @@ def _output_shape(layer: Plain, shape: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def _count_windows(window: Window, shape: tuple[int, ...]) -> tuple[int, int]:
+    """Return the number of window positions (rows, columns) in an input of shape (channels, height, width)."""
     height, width, down, right, above, beside = window
     return (shape[1] + 2 * above - height) // down + 1, (shape[2] + 2 * beside - width) // right + 1
 

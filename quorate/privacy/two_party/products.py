@@ -111,7 +111,9 @@ def multiply_as_client(receiver: Receiver, product: Product, numbers: Array) -> 
 
 
 def _build_trees(sender: Sender, labels: Array) -> Array:
-    """Return the leaves (2^bits, n, 2) of n trees. For each level, the client can read the XOR of one side's nodes."""
+    """Build n seed trees and return their leaves (2^bits, n, 2); the client is sent the XOR of one side of each
+    level.
+    """
     pads = np.stack(sender.hasher.hash(labels, labels ^ sender.delta), axis=1)
     nodes: Array = pads[0]
     for pad in pads[1:]:
@@ -122,7 +124,9 @@ def _build_trees(sender: Sender, labels: Array) -> Array:
 
 
 def _rebuild_trees(receiver: Receiver, labels: Array, path: Array) -> Array:
-    """Return the owner's leaves (2^bits, n, 2), but for a meaningless one at the end of each path (bits, n)."""
+    """Reconstruct the owner's leaves (2^bits, n, 2) as the client; the leaf at the end of each path (bits, n) is
+    invalid.
+    """
     (pads,) = receiver.hasher.hash(labels)
     nodes = np.stack((pads[0], pads[0]))
     trees, missing = np.arange(path.shape[1]), path[0].astype(np.intp)
@@ -167,6 +171,7 @@ def _sum_streams(hasher: BlockHash, seeds: Array, shape: tuple[int, ...], size: 
 
 
 def _number_type(size: int) -> np.dtype[np.unsignedinteger]:
+    """Return uint32 or uint64, whichever is the smaller type that holds `size` bytes."""
     return np.dtype(np.uint32 if size <= 4 else np.uint64)
 
 
@@ -180,11 +185,13 @@ def _split_size(size: int) -> Iterator[tuple[int, str]]:
 
 
 def _write_numbers(channel: Channel, numbers: Array, size: int) -> None:
+    """Write the lowest `size` bytes of each number to the channel."""
     for place, dtype in _split_size(size):
         channel.write((numbers >> place if place else numbers).astype(dtype))
 
 
 def _read_numbers(channel: Channel, shape: tuple[int, ...], size: int) -> Array:
+    """Read an array of numbers that were sent with `size` bytes each."""
     (_, lowest), *others = _split_size(size)
     numbers = channel.read(shape, lowest).astype(_number_type(size), copy=False)
     for place, dtype in others:

@@ -31,7 +31,7 @@ _MASKED = (1 << (VALUE_BITS + 1)) - 1
 
 
 def predict_as_client(receiver: Receiver, plan: Plan, x: Tensor) -> Steps[Tensor]:
-    """Return the classes (n,) of inputs (n, ...) that `plan.require_inputs` accepts, or `OUT_OF_RANGE`.
+    """Run the client's side of the protocol on validated inputs (n, ...); return their classes (n,) or `OUT_OF_RANGE`.
 
     Raises:
         RunError: if the owner's messages don't yield a class.
@@ -52,7 +52,7 @@ def predict_as_client(receiver: Receiver, plan: Plan, x: Tensor) -> Steps[Tensor
     *index, valid = gates.reveal(_choose_class(gates, word, in_range)).astype(np.int64)
     classes = torch.as_tensor(sum(bit << place for place, bit in enumerate(index)))
     if int(classes.max()) >= plan.classes:
-        raise RunError("the owner's answer names no class", SAME_VERSION)
+        raise RunError("the owner's answer is not a valid class", SAME_VERSION)
     return torch.where(torch.from_numpy(valid) == 1, classes, OUT_OF_RANGE)
 
 
@@ -85,7 +85,7 @@ def predict_as_owner(sender: Sender, plan: Plan, count: int) -> Steps[None]:
 
 
 def require_classes(classes: Tensor) -> None:
-    """Refuse results (n,) of which one is `OUT_OF_RANGE`.
+    """Raise if any of the predicted classes (n,) is `OUT_OF_RANGE`.
 
     Raises:
         DataError: naming the first such input.
@@ -109,6 +109,7 @@ def _share_bits(stage: Stage, rows: Array) -> Array:
 
 
 def _select_plainly(selections: Sequence[Selection], x: Tensor) -> Tensor:
+    """Apply ReLU, max pooling and flatten layers to an unencrypted tensor."""
     for layer in selections:
         if isinstance(layer, MaxPool):
             x = layer.window.of(x).amax((4, 5))
@@ -118,7 +119,9 @@ def _select_plainly(selections: Sequence[Selection], x: Tensor) -> Tensor:
 
 
 def _run_selections(gates: Gates, stage: Stage, of_client: Array, of_owner: Array) -> Array:
-    """Return the outputs of a stage from the wires (ring_bits, n, ..., 2) of both shares of its product."""
+    """Add both parties' shares (ring_bits, n, ..., 2) in the circuit, truncate, and apply the stage's ReLU and
+    pooling.
+    """
     word = circuits.add(gates, of_client, of_owner)[stage.fraction :]
     is_rectified = False
     for layer in stage.selections:
@@ -134,7 +137,7 @@ def _run_selections(gates: Gates, stage: Stage, of_client: Array, of_owner: Arra
 
 
 def _narrow(gates: Gates, word: Array, in_range: Array) -> tuple[Array, Array]:
-    """Return the values plus 2^27 as unsigned words of 28 bits, and whether each input's values have fitted so far."""
+    """Convert values to unsigned 28-bit words by adding 2^27; also return whether each input is still in range."""
     if (missing := VALUE_BITS + 1 - len(word)) > 0:
         word = np.concatenate((word, np.repeat(word[-1:], missing, axis=0)))
     fitting = circuits.fits(gates, word, VALUE_BITS).reshape(len(in_range), -1, 2).swapaxes(0, 1)
@@ -143,6 +146,6 @@ def _narrow(gates: Gates, word: Array, in_range: Array) -> tuple[Array, Array]:
 
 
 def _choose_class(gates: Gates, outputs: Array, in_range: Array) -> Array:
-    """Return the bits of each input's class, and `in_range` as the last bit. The class is 0 if that bit is."""
+    """Return the bits of each input's argmax class, followed by `in_range`; the class is 0 for inputs out of range."""
     index = circuits.argmax(gates, outputs.swapaxes(1, 2))
     return np.concatenate((gates.conjoin(index, in_range), in_range[None]))

@@ -95,6 +95,7 @@ def transpose_bits(rows: Array) -> Array:
 
 
 def _read_rows(streams: Sequence[Stream], length: int) -> Array:
+    """Read `length` bytes from each pseudorandom stream, and stack them as rows."""
     return np.stack([draw_bytes(stream, length) for stream in streams])
 
 

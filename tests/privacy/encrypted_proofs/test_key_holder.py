@@ -32,13 +32,13 @@ def test_an_opening_fits_its_own_sum_only_and_never_repeats(keys):
     first, second = (open_sum([each[:, 1] for each in updates], keys[1]) for _ in range(2))
     assert (first != second).double().mean() > 0.99
     for some in (updates[:1], updates[:2]):
-        with pytest.raises(DataError, match="no sum of real updates"):
+        with pytest.raises(DataError, match="not a sum of real updates"):
             decode_sum(add_updates(some), first, 3)
 
 
 def test_rows_that_are_sent_as_a_sum_are_not_opened(keys):
     rows = encrypt_rows(torch.ones(4, 3, dtype=torch.float64), keys[0])
-    with pytest.raises(DataError, match="no sum of real updates"):
+    with pytest.raises(DataError, match="not a sum of real updates"):
         decode_sum(rows, open_sum([rows[:, 1]], keys[1]), 3)
 
 

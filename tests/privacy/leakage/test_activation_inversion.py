@@ -58,5 +58,5 @@ def test_the_layers_themselves_are_inverted_by_descent(images):
 
 
 def test_unequal_numbers_of_activations_and_samples_are_refused():
-    with pytest.raises(DataError, match="there are 3 activations and 4 samples"):
+    with pytest.raises(DataError, match="got 3 activations and 4 samples"):
         train_decoder(randn(3, 2), randn(4, 2), Rand(0))

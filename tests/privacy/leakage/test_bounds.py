@@ -124,7 +124,7 @@ def test_noise_limits_information():
 def test_input_out_of_range_is_refused():
     with pytest.raises(DataError, match="not negative; got -1"):
         threshold_attack(torch.tensor([-1.0]), torch.tensor([1.0]))
-    with pytest.raises(RecipeError, match="epsilon is not negative"):
+    with pytest.raises(RecipeError, match="epsilon must not be negative"):
         success_of_privacy(-1.0)
     with pytest.raises(DataError, match="design matrix"):
         leverage(torch.zeros(3))

@@ -52,7 +52,7 @@ def test_recovered_samples_are_matched_whatever_their_order():
 
 
 def test_shapes_that_do_not_fit_are_refused():
-    with pytest.raises(DataError, match="one shape"):
+    with pytest.raises(DataError, match="the same shape"):
         psnr(torch.zeros(1, 4), torch.zeros(1, 5))
     with pytest.raises(DataError, match="11 x 11"):
         ssim(images(1), images(1))

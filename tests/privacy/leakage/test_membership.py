@@ -84,7 +84,7 @@ def test_every_sample_is_in_half_of_the_shadow_models():
 
 def test_input_that_does_not_fit_is_refused():
     start = TRAINING.initial()
-    with pytest.raises(DataError, match=r"the model has 692 parameters, but those given are \(3,\)"):
+    with pytest.raises(DataError, match=r"the model has 692 parameters, but the given vector has shape \(3,\)"):
         attacks(start[:3], KNOWLEDGE, MEMBERS, OTHERS, Rand(0))
     with pytest.raises(DataError, match="got 0 and 100"):
         attacks(start, KNOWLEDGE, part(MEMBERS, 0, 0), OTHERS, Rand(0))

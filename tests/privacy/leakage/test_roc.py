@@ -47,7 +47,7 @@ def test_an_exact_interval_has_its_textbook_value():
 
 @pytest.mark.parametrize("measure", [area_under_curve, lambda a, b: true_positive_rate(a, b, 0.1)])
 def test_undefined_scores_are_refused(measure):
-    with pytest.raises(DataError, match="there are 0 and 3"):
+    with pytest.raises(DataError, match="but got 0 and 3"):
         measure(torch.zeros(0), torch.zeros(3))
     with pytest.raises(DataError, match="NaN"):
         measure(torch.tensor([1.0, float("nan")]), torch.zeros(3))

@@ -96,5 +96,5 @@ def test_inputs_that_do_not_fit_are_refused(x, problem):
 def test_answers_that_name_no_class_are_refused():
     zeros = torch.zeros(3, dtype=torch.uint8)
     for first, second in ((zeros, zeros), (zeros, zeros[:2]), (zeros[:0], zeros[:0])):
-        with pytest.raises(RunError, match="name no class"):
+        with pytest.raises(RunError, match="do not combine to exactly one class"):
             protocol.classes(first, second, 8)

@@ -26,5 +26,5 @@ def test_shares_add_up_to_what_was_dealt_in_the_same_order():
 
 
 def test_a_server_that_needs_more_than_was_dealt_says_so():
-    with pytest.raises(RunError, match="has dealt less than this server needs"):
+    with pytest.raises(RunError, match="has sent fewer shares than this server needs"):
         Servers(lambda dealer: dealer.share(torch.zeros(2, dtype=torch.int64))).holders[1].take((3,))

@@ -73,7 +73,10 @@ def test_holders_open_no_sum_of_few_clients_and_no_upload_twice(library):
 
 @pytest.mark.parametrize(
     ("kind", "name", "why"),
-    [("survivors", "digests", "not sent the sum of the clients' updates"), ("sum", "sum", "whose digests it names")],
+    [
+        ("survivors", "digests", "not sent the sum of the clients' updates"),
+        ("sum", "sum", "does not match its digests"),
+    ],
 )
 def test_holders_find_out_a_sum_that_is_one_update(openfhe, kind, name, why):
     federation = prepared("openfhe")
@@ -97,7 +100,7 @@ def test_holders_decrypt_nothing_that_none_has_checked(openfhe):
     given, _ = federation.uploads([1, 1, 1])
     with pytest.raises(NotRecoverable):
         federation.recover(given, altered=without_checks)
-    assert "too few key holders have found" in federation.refusals[0]
+    assert "too few key holders have verified" in federation.refusals[0]
 
 
 def test_invalid_uploads_are_named(library):
@@ -175,12 +178,12 @@ def test_any_t_holders_have_all_keys_and_fewer_lack_one(holders, threshold):
 @pytest.mark.parametrize(
     ("protocol", "numbers", "problem"),
     [
-        (Homomorphic(5, 2), (10, 10, 5), "no majority"),
-        (Homomorphic(3, 4), (10, 10, 5), "no majority"),
+        (Homomorphic(5, 2), (10, 10, 5), "must be more than half"),
+        (Homomorphic(3, 4), (10, 10, 5), "must be more than half"),
         (Homomorphic(9, 5, library="openfhe"), (10, 10, 5), "126 keys"),
         (Homomorphic(65), (70, 10, 5), "65 keys"),
         (Homomorphic(python="python3.10", library="seal"), (10, 10, 5), "runs OpenFHE"),
-        (Homomorphic(5), (4, 4, 3), "more than 4 clients"),
+        (Homomorphic(5), (4, 4, 3), r"more key holders \(5\) than clients \(4\)"),
         (Homomorphic(), (10, 10, 1), "can't be protected"),
         (Homomorphic(), (10, 20, 5), "too large"),
     ],

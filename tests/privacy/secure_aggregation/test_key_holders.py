@@ -193,7 +193,7 @@ def test_a_client_that_is_away_at_the_start_is_no_holder_unless_the_recipe_says_
 
     assert holders(KeyHolders(), [0, 2, 4, 5, 6, 7]) == [0, 2, 4, 5, 6]
     assert holders(KeyHolders(holders=3), []) == [0, 2, 4]
-    with pytest.raises(NotRecoverable, match="without a reply are 1"):
+    with pytest.raises(NotRecoverable, match="no reply from 1"):
         holders(KeyHolders(holders=(0, 1, 2)), [0, 2])
 
 
@@ -270,7 +270,7 @@ def test_a_client_refuses_other_holders_than_before(three):
     [
         (KeyHolders(holders=4, threshold=2), "more than half of the 4 holders"),
         (KeyHolders(holders=9, threshold=5), "take 126 masks"),
-        (KeyHolders(holders=11), "number of the 10 clients"),
+        (KeyHolders(holders=11), "a count of up to 10 clients"),
     ],
 )
 def test_numbers_that_protect_nothing_are_refused(protocol, says):

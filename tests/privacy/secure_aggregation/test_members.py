@@ -43,7 +43,7 @@ def test_a_new_key_is_accepted_if_the_clients_certificate_signs_it(clients):
 def test_nobody_can_sign_a_key_for_two_others(clients, certificates):
     accept_card(make_card(clients[1]), clients[0])
     posing = replace(clients[2], certificate=certificates[1], signer=Signer(os.urandom(32)))
-    with pytest.raises(Refused, match="presents `c1` as client 2, and has named another one before"):
+    with pytest.raises(Refused, match="presents `c1` as client 2, which contradicts the names and numbers"):
         accept_card(make_card(posing), clients[0])
 
 
@@ -53,7 +53,7 @@ def test_altered_and_foreign_cards_are_refused(clients, tmp_path):
     foreign = replace(clients[2], certificate=ClientIdentity.load(tmp_path / "c0.json"))
     for each, why in (
         (card.replace(b'"number": 2', b'"number": 1'), "its signature is not valid"),
-        (make_card(foreign), "its certificate is not of this federation"),
+        (make_card(foreign), "its certificate was not issued by this federation"),
         (b"[" * 4096, "damaged"),
     ):
         with pytest.raises(Refused, match=why):

@@ -242,7 +242,7 @@ def test_another_neighbourhood_than_that_of_the_graph_is_refused():
     with pytest.raises(Refused, match="a neighbour in this round's graph, are not signed by it"):
         protocol.reply("shares", requests[0] | {"keys": requests[other]["keys"]}, words(0), clients[0])
     fewer = Ragged((requests[0]["keys"][0][:2],))
-    with pytest.raises(Refused, match=r"names 2 clients as holders of client 0's secrets, .* they are 3"):
+    with pytest.raises(Refused, match=r"names 2 clients as holders of client 0's secrets, .* graph has 3"):
         protocol.reply("shares", requests[0] | {"keys": fewer}, words(0), clients[0])
 
 
@@ -263,7 +263,9 @@ def test_shares_are_revealed_only_if_enough_neighbours_have_signed_the_same_list
     lists = [survivors(3, 3, 3, 3, 3)] * 3 + [survivors(3, 3, 2, 3, 3)] * 2
     signed = [protocol.reply("survivors", each, words(0), own) for each, own in zip(lists, clients, strict=True)]
     request = {"signatures": Ragged((torch.stack([each["signature"][0] for each in signed]),))}
-    with pytest.raises(Refused, match="3 clients around client 0 have signed the same list of survivors, but 4 are"):
+    with pytest.raises(
+        Refused, match="3 clients in the neighbourhood of client 0 have signed the same list of survivors, but 4 are"
+    ):
         protocol.reply("sum", request, words(0), clients[0])
 
 
@@ -303,7 +305,7 @@ def test_a_client_that_has_masked_for_others_is_named():
     protocol, clients = prepared()
     uploads = uploads_of(protocol, {client: words(client) for client in range(5)}, {}, clients)
     uploads[3].message()[-1][0] = 1
-    with pytest.raises(InvalidUploads, match="client 3: its masks are for other clients"):
+    with pytest.raises(InvalidUploads, match="client 3: its masks were made for a different set of clients"):
         next(protocol.recover(uploads, words(0), 5))
 
 
@@ -311,7 +313,7 @@ def test_a_client_that_has_masked_for_others_is_named():
     ("protocol", "numbers", "message"),
     [
         (Pairwise(), (5, 1, 1), "the sum of one client's updates"),
-        (Pairwise(neighbors=3), (9, 9, 3), "`neighbors` is an even number from 2; got 3"),
+        (Pairwise(neighbors=3), (9, 9, 3), "`neighbors` must be an even number, at least 2; got 3"),
         (Pairwise(threshold=3), (6, 6, 3), "more than half of the 6 clients .*; got 3\nhint: threshold = 5"),
         (Pairwise(neighbors=4, threshold=6), (9, 9, 3), "at most all: .*; got 6"),
     ],

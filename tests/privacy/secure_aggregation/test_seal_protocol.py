@@ -57,7 +57,7 @@ def test_a_holder_decrypts_one_ciphertext_for_a_sum():
     other = {"sum": (given[0].message()[-1][0],)}
     with pytest.raises(NotRecoverable):
         federation.recover(given, altered=lambda kind, request: request | (other if kind == "sum" else {}))
-    assert "whose digests it names" in federation.refusals[0]
+    assert "does not match its digests" in federation.refusals[0]
 
 
 def test_the_secret_keys_of_all_holders_reveal_no_update_without_the_masks():
