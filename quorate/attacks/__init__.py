@@ -1,4 +1,4 @@
-"""Attacks of Byzantine workers, for simulations and tests; [adversary] says who carries them out.
+"""Byzantine attacks for simulations and tests; the recipe's [adversary] section says which workers attack.
 
 An attack is a frozen dataclass in a file of its name, and `Adversary` puts it into a run.
 
@@ -32,7 +32,7 @@ from quorate.training.training import Training
 
 @dataclass(frozen=True)
 class AdversaryView:
-    """What a Byzantine worker knows when it forges its update; all tensors are read-only.
+    """The information that a Byzantine worker has when it forges its update; all tensors are read-only.
 
     Args:
         own: (d,), the update that it has computed honestly.
@@ -80,7 +80,7 @@ class Attack:
     alike: ClassVar[bool] = False
 
     def poisoned(self, data: Data, classes: int, rand: Rand) -> Data:
-        """Return the training data of a Byzantine worker; the honest data are read-only.
+        """Return a Byzantine worker's poisoned training data, without modifying the honest data.
 
         Args:
             classes: the number of labels: 0 .. classes - 1.
@@ -102,7 +102,7 @@ class Attack:
         The numbers `steps` and `loss` of the outcome are reported in place of the true ones.
 
         Args:
-            algorithm: the recipe's; `memory` holds its state, and possibly more.
+            algorithm: the recipe's algorithm; `memory` holds its state, and possibly more.
         """
         return algorithm.client(memory, given, local)
 
@@ -122,18 +122,18 @@ class Adversary:
     """An attack, and the Byzantine workers that carry it out.
 
     Args:
-        attack: what they do.
-        rand: the run's stream.
+        attack: the attack that the Byzantine workers carry out.
+        rand: the run's random stream.
         f: the number of Byzantine workers.
-        ranks: their ranks; empty: the last f of those that train.
-        resample_each_step: f workers are drawn from all anew in every step.
+        ranks: ranks of the Byzantine workers; empty: the last f of the workers that train.
+        resample_each_step: whether the f Byzantine workers are drawn anew from all workers in every step.
         start: the first step of the attack, from 0.
         knowledge: "own": the colluders know only the updates that they have computed themselves, and forge before they
             send. "all": an omniscient, rushing adversary, which knows all honest updates of the round before it sends.
         trainers: the number of workers that train, ranks 0 .. trainers - 1; None: all.
 
     Raises:
-        RecipeError: if there are not so many workers.
+        RecipeError: if `f` or `ranks` don't fit the number of workers.
     """
 
     attack: Attack
@@ -157,7 +157,7 @@ class Adversary:
         """Return the ranks of the Byzantine workers in a step.
 
         Args:
-            size: the number of workers, which counts if `trainers` is None.
+            size: the number of workers; used only if `trainers` is None.
         """
         size = size if self.trainers is None else self.trainers
         if step < self.start:
@@ -178,15 +178,15 @@ class Adversary:
         return type(self.attack).poisoned is not Attack.poisoned
 
     def with_trainers(self, trainers: int) -> Adversary:
-        """Return the adversary of a run in which so many ranks train.
+        """Return a copy of the adversary for a run in which `trainers` ranks train.
 
         Raises:
-            RecipeError: if there are not enough.
+            RecipeError: if there are too few for `f` or `ranks`.
         """
         return replace(self, trainers=trainers)
 
     def poison(self, training: Training) -> None:
-        """Give malicious workers the data of the attack; see `poison`."""
+        """Replace the Byzantine workers' shards by poisoned data, if the attack poisons data; see `poison`."""
         poison(training, self)
 
     @property
@@ -197,15 +197,17 @@ class Adversary:
     def injects_at_aggregation(self, coded: bool) -> bool:
         """Return whether forged updates are injected at aggregation, after decoding, instead of being sent.
 
-        A rushing adversary has to: in a collective no worker can hold its own message back until it knows the others'.
+        A rushing adversary needs this: in a collective, no worker can delay its message until it has seen the others'.
 
         Args:
-            coded: updates are encoded by codecs; then a forged one is always injected.
+            coded: whether updates are encoded by codecs; if so, forged updates are always injected.
         """
         return (self.knowledge == "all" or coded) and not is_client_attack(self.attack)
 
     def forged(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
-        """Return the update (d,) that a worker sends: the given one if it is honest, else one forged from it alone."""
+        """Return the update (d,) that a worker sends: unchanged if it is honest, else forged from its own update
+        alone.
+        """
         byzantine = self.byzantine(at.step, at.size)
         if at.rank not in byzantine:
             return update
@@ -226,12 +228,12 @@ class Adversary:
 
         Args:
             ranks: the workers that have sent the updates.
-            at: the round; its rank is not used.
+            at: the round's step context; its rank is not used.
             last: the aggregate of the previous round.
             peer: the worker that aggregates, in programs with peer-to-peer messages.
 
         Returns:
-            The updates, and the index of each in `updates`: those that Byzantine workers withhold are missing. For a
+            The updates, and the index of each in `updates`. Updates that Byzantine workers withhold are left out; for a
             robust rule they are NaN instead, because it must count them against its f.
         """
         byzantine = [rank for rank in self.byzantine(at.step, at.size) if rank in ranks]
@@ -260,10 +262,10 @@ class Adversary:
 
 
 def poison(training: Training, adversary: Adversary) -> None:
-    """Give malicious workers the poisoned data of their attack, if it poisons data.
+    """Replace the Byzantine workers' shards by poisoned data, if the attack poisons data.
 
     Raises:
-        RecipeError: if other workers are malicious in each step, or the task has no classes.
+        RecipeError: if the Byzantine workers change in each step, or the task has no classes.
     """
     attack, data = adversary.attack, training.train
     if not adversary.poisons:

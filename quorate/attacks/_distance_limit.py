@@ -33,7 +33,7 @@ class DistanceLimitedAttack(Attack):
     alike: ClassVar[bool] = True
 
     def moved(self, view: AdversaryView, factor: Callable[[Tensor, Tensor, float], float]) -> Tensor:
-        """Return the forged update (d,).
+        """Forge an update (d,) by moving the honest mean against the configured direction, as far as `factor` says.
 
         Args:
             factor: (inner products (m, m) of the honest updates relative to their mean, inner products (m,) of these

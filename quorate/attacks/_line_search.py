@@ -29,7 +29,7 @@ _RANGE = 1000  # the largest magnitude tried over the smallest
 
 @dataclass(frozen=True)
 class SearchingAttack(Attack):
-    """The settings of attacks that search; see `most_harmful`."""
+    """Base class of attacks that search for the most harmful magnitude; see `most_harmful`."""
 
     most: Most = 10.0
     evaluations: Evaluations = 16
@@ -61,6 +61,7 @@ def most_harmful(
     updates, aggregate = _expected_updates(view), _with_runtime_arguments(view)
 
     def harm(magnitude: float) -> float:
+        """Return how far a forged update of this magnitude moves the aggregate from the honest mean; -1 on an error."""
         updates[-view.f :] = forged(magnitude)
         try:
             distance = float((aggregate(updates) - center).double().norm())
@@ -81,7 +82,7 @@ def most_harmful(
 
 
 def _best(tried: dict[float, float]) -> float:
-    """Return the most harmful magnitude; of several, the largest."""
+    """Return the tried magnitude with the greatest harm; ties go to the largest."""
     return max(tried, key=lambda magnitude: (tried[magnitude], magnitude))
 
 

@@ -30,7 +30,7 @@ def moments(known: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def blocks(known: Tensor) -> list[tuple[int, int]]:
-    """Return the bounds of blocks of coordinates, whose entries in updates (m, d) are computed at once."""
+    """Split the coordinates of updates (m, d) into cache-sized blocks, and return each block's (start, stop)."""
     m, d = known.shape
     length = max(1, (IN_CACHE if known.is_cpu else ON_DEVICES) // m)
     return [(start, min(start + length, d)) for start in range(0, d, length)]
@@ -48,6 +48,6 @@ def finite_(forged: Tensor) -> Tensor:
 
 
 def largest(value: float, like: Tensor) -> float:
-    """Return a value, clamped to the range of a tensor's dtype."""
+    """Clamp a value to the finite range of a tensor's dtype."""
     limit = torch.finfo(like.dtype).max
     return max(-limit, min(limit, value))

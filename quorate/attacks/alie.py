@@ -20,7 +20,7 @@ from quorate.core.errors import RecipeError
 
 
 def z_max(n: int, f: int) -> float:
-    """Return the largest z for which the f attackers and enough honest workers form a majority.
+    """Return ALIE's default shift z: the largest for which the f attackers and enough honest workers form a majority.
 
     z = Phi^-1((n - f - s) / (n - f)), where s = floor(n / 2 + 1) - f is the number of honest supporters that are
     needed. Where the formula is negative, as it is when more than half of the honest workers are needed, z is 0. Where

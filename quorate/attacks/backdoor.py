@@ -32,12 +32,13 @@ class Backdoor(Attack):
 
     Args:
         target: the target label.
-        share: of the worker's samples that are poisoned, in (0, 1], at least one; they are drawn at random.
-        size: the trigger is a square of pixels of this side in the last corner of images, x (n, ..., h, w); of other
-            samples, x (n, ...), the last size^2 entries, or all if there are fewer.
-        value: of the trigger's pixels; 1 is white where pixels are in [0, 1].
-        boost: the factor of the update; None: n / f, after which the average is the mean of the f forged updates plus
-            the honest ones, which are small towards the end of training.
+        share: the fraction of the worker's samples that are poisoned, in (0, 1]; they are drawn at random, at least
+            one.
+        size: the trigger's side length. In images, x (n, ..., h, w), it is a square in the bottom right corner; in
+            other samples, x (n, ...), the last size^2 entries, or all if there are fewer.
+        value: the value of the trigger's pixels; 1 is white where pixels are in [0, 1].
+        boost: the factor by which the update is scaled; None: n / f, so that the average is the mean of the f forged
+            updates plus the honest ones, which are small towards the end of training.
 
     Raises:
         RecipeError: if the share is not in (0, 1], the boost not positive, or the size or the target too small.
@@ -56,11 +57,12 @@ class Backdoor(Attack):
             raise RecipeError(f"backdoor needs a positive boost, got {self.boost}", "boost = 1")
         if self.size < 1 or self.target < 0:
             raise RecipeError(
-                f"backdoor needs a size from 1 on and a target from 0 on, got {self.size} and {self.target}", "size = 3"
+                f"backdoor needs a size of at least 1 and a target of at least 0, got {self.size} and {self.target}",
+                "size = 3",
             )
 
     def triggered(self, x: Tensor) -> Tensor:
-        """Return samples (n, ...) with the trigger, as a new tensor of the same dtype."""
+        """Return a copy of the samples (n, ...) with the backdoor trigger added, in the same dtype."""
         x = x.clone(memory_format=torch.contiguous_format)
         value = self.value if x.is_floating_point() else int(self.value)
         if x.dim() > 2:
@@ -70,7 +72,7 @@ class Backdoor(Attack):
         return x
 
     def poisoned(self, data: Data, classes: int, rand: Rand) -> Data:
-        """Return the data, of which some samples have the trigger and the target label."""
+        """Return a copy of the data in which a random fraction of the samples has the trigger and the target label."""
         if not len(data):
             return data
         order = torch.randperm(len(data), generator=rand.fold("backdoor").generator())
@@ -81,17 +83,18 @@ class Backdoor(Attack):
         return replace(data, x=x, y=y)
 
     def success(self, output: Tensor, y: Tensor) -> float:
-        """Return the share of triggered samples of other labels that are classified as the target; 0 if there are none.
+        """Return the fraction of triggered samples of other classes that are classified as the target; 0 if there are
+        none.
 
         Args:
-            output: (n, classes), the model's output for `triggered(x)`.
+            output: (n, classes), the model's output for `add_trigger(x)`.
             y: (n,), the true labels.
         """
         others = output[y != self.target]
         return float((others.argmax(dim=1) == self.target).double().mean()) if len(others) else 0.0
 
     def forge(self, view: AdversaryView) -> Tensor:
-        """Return the own update, scaled: (d,)."""
+        """Return the worker's own update (d,), scaled by `boost`."""
         boost = view.n / view.f if self.boost is None else self.boost
         return finite_(view.own * boost)
 

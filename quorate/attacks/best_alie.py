@@ -36,6 +36,7 @@ class BestAlie(SearchingAttack):
         center, deviation = moments(view.known)
 
         def forged(z: float) -> Tensor:
+            """Return the honest mean minus z standard deviations."""
             return finite_(center.sub(deviation, alpha=z))
 
         return most_harmful(view, center, forged, self.most, self.evaluations)

@@ -36,6 +36,7 @@ class BestIpm(SearchingAttack):
         center = mean(view.known)
 
         def forged(epsilon: float) -> Tensor:
+            """Return -epsilon times the honest mean."""
             return finite_(center * -epsilon)
 
         return most_harmful(view, center, forged, self.most, self.evaluations)

@@ -26,7 +26,7 @@ class Crash(Attack):
 
     Args:
         step: the first step in which the update may be missing.
-        probability: of a missing update, from then on, drawn by every worker in every step.
+        probability: the probability that an update is missing from that step on, drawn by every worker in every step.
 
     Raises:
         RecipeError: if the step is negative or the probability not in (0, 1].
@@ -37,7 +37,7 @@ class Crash(Attack):
 
     def __post_init__(self) -> None:
         if self.step < 0:
-            raise RecipeError(f"crash starts at a step from 0 on, got {self.step}", "step = 0")
+            raise RecipeError(f"crash needs a step of at least 0, got {self.step}", "step = 0")
         if not 0 < self.probability <= 1:
             raise RecipeError(f"crash needs a probability in (0, 1], got {self.probability}", "probability = 1.0")
 

@@ -19,13 +19,13 @@ from quorate.federated.local import Local, limited
 
 @dataclass(frozen=True)
 class FewerSteps(Attack):
-    """Do only a share of the local steps, at least one, and report all.
+    """Do only a fraction of the local steps (at least one), but report all of them.
 
     It saves computation. The update resembles that of a client with easy data: shorter than the others, in a good
     direction. The model converges more slowly. No rule that compares updates distinguishes it from honest ones.
 
     Args:
-        share: of its steps that the client does, in (0, 1).
+        share: the fraction of its steps that the client does, in (0, 1).
 
     Raises:
         RecipeError: if the share is out of range.

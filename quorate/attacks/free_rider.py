@@ -33,7 +33,7 @@ class FreeRider(Attack):
     direction of a mean of honest updates. It adds nothing but momentum: a step along the previous direction.
 
     Args:
-        scale: the factor of the change.
+        scale: the factor by which the model's change is multiplied.
 
     Raises:
         RecipeError: if the scale is not finite.
@@ -46,7 +46,7 @@ class FreeRider(Attack):
             raise RecipeError(f"free_rider needs a finite scale, got {self.scale}", "scale = 1.0")
 
     def client(self, algorithm: Algorithm, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Do no local steps, and report all."""
+        """Skip local training, send the global model's recent change as the update, and report all steps as done."""
         own = {name: value for name, value in memory.items() if name != _SEEN}
         outcome, steps, _ = dry_run(algorithm.client(own, given, local))
         if outcome is None:

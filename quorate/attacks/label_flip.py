@@ -44,18 +44,20 @@ class LabelFlip(Attack):
 
     def __post_init__(self) -> None:
         if min(self.source or 0, self.target or 0) < 0:
-            raise RecipeError(f"label_flip changes labels from 0 on, got {self.source} and {self.target}", "target = 0")
+            raise RecipeError(
+                f"label_flip needs labels of at least 0, got {self.source} and {self.target}", "target = 0"
+            )
         if self.source is not None and self.source == self.target:
             raise RecipeError(f"label_flip turns {self.source} into itself", f"target = {self.source + 1}")
 
     def poisoned(self, data: Data, classes: int, rand: Rand) -> Data:
-        """Return the data with other labels; x and key are the same tensors."""
+        """Return the data with flipped labels; `x` and `key` are shared with the original."""
         y = _reversed(data.y, classes) if self.target is None else torch.full_like(data.y, self.target)
         return replace(data, y=y if self.source is None else torch.where(data.y == self.source, y, data.y))
 
 
 def _reversed(y: Tensor, classes: int) -> Tensor:
-    """Return labels in reversed order, of the same shape and dtype."""
+    """Mirror labels within their range (y -> C - 1 - y for classes from 0), keeping shape and dtype."""
     if not y.numel():
         return y.clone()
     if y.is_floating_point():

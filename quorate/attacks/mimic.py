@@ -28,8 +28,8 @@ class Mimic(Attack):
     mixing and bucketing bound the damage.
 
     Args:
-        rank: of the worker that is copied; if it is Byzantine itself, or its update is not known, the next one, modulo
-            the number of workers. None: the one that is furthest from the mean along the direction in which the known
+        rank: the rank of the worker to copy; if that worker is Byzantine or its update is not known, the next one,
+            modulo the number of workers. None: the worker furthest from the mean along the direction in which the known
             updates vary most.
 
     Raises:
@@ -41,14 +41,16 @@ class Mimic(Attack):
 
     def __post_init__(self) -> None:
         if self.rank is not None and self.rank < 0:
-            raise RecipeError(f"mimic copies a rank from 0 on, got {self.rank}", "rank = 0")
+            raise RecipeError(f"mimic needs a rank of at least 0, got {self.rank}", "rank = 0")
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return a copy of one of the known updates: (d,)."""
         return view.known[_furthest(view.known) if self.rank is None else self._row(view, self.rank)].clone()
 
     def _row(self, view: AdversaryView, rank: int) -> int:
-        """Return the row of a rank: the known updates are those of the honest workers, or else of the colluders."""
+        """Return the row of `view.known` that holds this rank's update, or that of the next rank whose update is
+        known.
+        """
         size, m = view.at.size, len(view.known)
         honest = [each for each in range(size) if each not in view.byzantine]
         ranks = honest if m == len(honest) else list(view.byzantine) if m == view.f else list(range(m))

@@ -32,7 +32,9 @@ class MinMax(DistanceLimitedAttack):
 
 
 def _factor(gram: Tensor, along: Tensor, square: float) -> float:
-    """Return the largest factor for which no distance exceeds the limit: |x - step|^2 is quadratic in it."""
+    """Return the largest step that keeps the forged update within the maximum honest distance of every honest
+    update.
+    """
     room = squared_distances(gram).max() - gram.diagonal()
     roots = ((along.square() + square * room.clamp_min(0)).sqrt() - along) / square
     return max(0.0, float(roots.min()))

@@ -31,7 +31,7 @@ class MinSum(DistanceLimitedAttack):
 
 
 def _factor(gram: Tensor, along: Tensor, square: float) -> float:
-    """Return the factor that reaches the limit; the mean's own sum of squared distances is the least."""
+    """Return the step at which the forged update's sum of squared distances reaches the largest honest one."""
     room = squared_distances(gram).sum(dim=1).max() - gram.diagonal().sum()
     return float((room.clamp_min(0) / (len(gram) * square)).sqrt())
 

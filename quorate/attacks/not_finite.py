@@ -26,7 +26,7 @@ class NotFinite(Attack):
 
     Args:
         value: the number that replaces entries.
-        share: of the entries that are replaced, in (0, 1], at least one; the others are the worker's honest ones. Their
+        share: the fraction of the entries that are replaced, in (0, 1], at least one entry; the rest stay honest. The
             indices are drawn anew in every round, and are the same for all colluders.
 
     Raises:

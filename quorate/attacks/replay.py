@@ -27,7 +27,7 @@ class Replay(Attack):
     Averaging hides it. Rules that compare updates detect nothing until training is far advanced.
 
     Args:
-        scale: the factor of the update.
+        scale: the factor by which the replayed update is multiplied.
 
     Raises:
         RecipeError: if the scale is not finite.

@@ -25,7 +25,7 @@ class ReversedGradient(Attack):
     updates is needed. Any rule that bounds norms, or selects updates, withstands it.
 
     Args:
-        magnitude: c, positive.
+        magnitude: the positive scale factor, c in the source.
 
     Raises:
         RecipeError: if the magnitude is not positive.

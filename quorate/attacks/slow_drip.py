@@ -26,7 +26,7 @@ class SlowDrip(Attack):
     scores.
 
     Args:
-        strength: in standard deviations of the honest updates, per coordinate.
+        strength: the size of the bias per coordinate, in standard deviations of the honest updates.
 
     Raises:
         RecipeError: if the strength is not positive.
@@ -40,7 +40,7 @@ class SlowDrip(Attack):
             raise RecipeError(f"slow_drip needs a positive strength, got {self.strength}", "strength = 0.3")
 
     def forge(self, view: AdversaryView) -> Tensor:
-        """Return mean + strength deviation sign: (d,)."""
+        """Return the honest mean (d,), shifted by `strength` standard deviations in a fixed direction."""
         center, deviation = moments(view.known)
         direction = signs(view.at.rand.fold("slow_drip"), center)
         return finite_(center.addcmul_(deviation, direction, value=self.strength))

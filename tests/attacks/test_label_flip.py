@@ -42,7 +42,7 @@ def test_sends_the_own_update():
     ("wrong", "message"),
     [
         ({"source": 1, "target": 1}, "label_flip turns 1 into itself\nhint: target = 2"),
-        ({"target": -1}, "label_flip changes labels from 0 on, got None and -1\nhint: target = 0"),
+        ({"target": -1}, "label_flip needs labels of at least 0, got None and -1\nhint: target = 0"),
     ],
 )
 def test_refuses_settings_that_change_nothing(wrong, message):

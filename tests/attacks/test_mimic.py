@@ -62,5 +62,5 @@ def test_colluders_that_know_only_their_own_updates_copy_one_of_them(rank, row):
 
 
 def test_refuses_negative_ranks():
-    with pytest.raises(RecipeError, match=r"^mimic copies a rank from 0 on, got -1\nhint: rank = 0$"):
+    with pytest.raises(RecipeError, match=r"^mimic needs a rank of at least 0, got -1\nhint: rank = 0$"):
         Mimic(-1)
