@@ -1,1 +1,1 @@
-"""What servers and clients share: certificates, message frames, gRPC channels and HTTP."""
+"""Networking code shared by servers and clients: certificates, message frames, gRPC channels and HTTP."""

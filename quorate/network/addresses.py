@@ -13,10 +13,10 @@ _HOST = re.compile(
 
 
 def parse_address(address: str, default_port: int | None = None, min_port: int = 1) -> tuple[str, int]:
-    """Return host and port of HOST:PORT or [IPv6]:PORT, and with a default port also of HOST or IPv6.
+    """Parse HOST:PORT or [IPv6]:PORT into host and port; the port may be omitted if there is a default.
 
     Args:
-        min_port: 0 if any free port may be requested.
+        min_port: the lowest port accepted; pass 0 to allow asking for any free port.
 
     Raises:
         RecipeError: if it is not an address.

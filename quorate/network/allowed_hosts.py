@@ -26,7 +26,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _parse(text: str) -> Address | None:
-    """Return the address in NAME or NAME:PORT; None if it is something else."""
+    """Parse NAME or NAME:PORT into a normalised address; return None if the text is neither."""
     try:
         host, port = parse_address(text.strip(), default_port=0, min_port=0)
     except (RecipeError, ValueError):
@@ -35,16 +35,18 @@ def _parse(text: str) -> Address | None:
 
 
 def _parse_origin(text: str) -> Address | None:
+    """Parse an HTTP or HTTPS origin into a normalised address; return None if it is invalid."""
     scheme, _, rest = text.partition("://")
     return _parse(rest) if scheme in ("http", "https") else None
 
 
 def _format(address: Address) -> str:
+    """Format an address as HOST:PORT, omitting the default port."""
     return format_address(*address).removesuffix(":0")
 
 
 def parse_names(names: Sequence[str]) -> tuple[Address, ...]:
-    """Return the addresses that `--allow-host` names; each may begin with `https://` or `http://`.
+    """Parse the values of `--allow-host` into addresses; each may begin with `https://` or `http://`.
 
     Raises:
         RecipeError: if one is not NAME or NAME:PORT.
@@ -63,12 +65,12 @@ def parse_names(names: Sequence[str]) -> tuple[Address, ...]:
 
 @dataclass(frozen=True)
 class AllowedHosts:
-    """The names under which a server answers: IP addresses, `localhost`, and those below.
+    """The host names that a server accepts in requests: IP addresses, `localhost`, and the configured ones.
 
     Args:
         own: The host at which the server listens.
         named: The addresses that people type to reach it, usually those of a proxy; see `parse_names`.
-        any_host: Accept every `Host`.
+        any_host: Whether to accept every `Host` header.
     """
 
     own: str = ""
@@ -77,10 +79,10 @@ class AllowedHosts:
 
     @classmethod
     def for_programs(cls, host: str, bound: str, named: tuple[Address, ...]) -> AllowedHosts:
-        """Return the names of a server without a password; if it is open to the network and has none, all are allowed.
+        """Build the allow-list of a server without a password; one open to the network with no named hosts allows any.
 
         Args:
-            bound: The IP address that `host` stands for.
+            bound: The IP address that `host` resolves to.
         """
         return cls(host, named, any_host=not named and not is_loopback(bound))
 
@@ -89,7 +91,7 @@ class AllowedHosts:
         return [f"https://{_format(each)}" for each in self.named]
 
     def require_host(self, headers: Message) -> None:
-        """Refuse a `Host` that another page may have chosen. Its port may be that of a tunnel, and is not checked.
+        """Reject a request whose `Host` header is not allowed. The port is not checked, as it may be a tunnel's.
 
         Raises:
             Refused: with status 421.
@@ -102,23 +104,26 @@ class AllowedHosts:
                 raise Refused(HTTPStatus.MISDIRECTED_REQUEST, problem, _hint(host))
 
     def require_origin(self, headers: Message, *, has_cookie: bool = False) -> None:
-        """Refuse a request that another page has sent. Programs send no `Origin`, and are accepted.
+        """Reject a cross-origin request from another web page. Programs send no `Origin`, and are accepted.
 
         Args:
             has_cookie: The request has a valid cookie, so it comes from a browser and must have an `Origin`. Browsers
                 send a cookie only to the name that has set it, so the name in `X-Forwarded-Host` is accepted, too.
 
         Raises:
-            Refused: with status 403.
+            Refused: if the origin is not allowed, with status 403.
         """
         own = [headers.get("Host", ""), headers.get("X-Forwarded-Host", "") if has_cookie else ""]
         for text in headers.get_all("Origin", [""] if has_cookie else []):
             origin = _parse_origin(text)
             if origin is None or origin not in (*map(_parse, own), *self.named):
                 raise Refused(
-                    HTTPStatus.FORBIDDEN, f"another page has sent this request: {text[:100]!r}", _hint(origin)
+                    HTTPStatus.FORBIDDEN,
+                    f"this request comes from a web page whose origin is not allowed: {text[:100]!r}",
+                    _hint(origin),
                 )
 
 
 def _hint(address: Address | None) -> str | None:
+    """Return the hint to start the server with `--allow-host` for a rejected address; None if there is no address."""
     return None if address is None else f"if that is your proxy, start the server with --allow-host {_format(address)}"

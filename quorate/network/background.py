@@ -1,7 +1,7 @@
 """Background work of long-lived processes. A failure is logged with its cause, and `/health` reports it.
 
-Use `start_task` and `start_thread` for work whose result nobody awaits, and `surviving` for a step that is repeated.
-A failure is reported until work of the same name is started again, or succeeds.
+Use `start_task` and `start_thread` for work whose result nobody awaits, and `suppress_and_report` for a step that is
+repeated. A failure is reported until work of the same name is started again, or succeeds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _failures = dict[str, str]()  # of this process, by the name of the work
 
 
 def failures() -> str:
-    """Return what has failed in this process; "" if all is well."""
+    """Return this process's current background failures, joined by semicolons; "" if there are none."""
     return "; ".join(_failures.copy().values())
 
 
@@ -58,7 +58,7 @@ def report(name: str, problem: str, log: Log = log_to_stderr) -> None:
 
 
 def clear(name: str) -> bool:
-    """Record that the work of this name is well, and return whether it had failed."""
+    """Clear the recorded failure of the work with this name, and return whether there was one."""
     return _failures.pop(name, None) is not None
 
 
@@ -96,12 +96,13 @@ def start_thread(target: Callable[[], object], name: str, log: Log = log_to_stde
 
 
 def _report_death(name: str, error: BaseException, log: Log) -> None:
+    """Record and log that a background task or thread has ended with an exception."""
     report(name, f"the background task `{name}` has died: {describe(error)}", log)
 
 
 @contextmanager
 def surviving(name: str, log: Log = log_to_stderr) -> Iterator[None]:
-    """Report and suppress an exception of a step that the caller repeats, and log when the step succeeds again.
+    """Suppress and report an exception in a step that the caller retries, and log when the step succeeds again.
 
     Args:
         name: What the step does, such as "reading the queue".
@@ -109,7 +110,7 @@ def surviving(name: str, log: Log = log_to_stderr) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        report(name, f"{name} fails, and is tried again: {describe(error)}", log)
+        report(name, f"{name} failed, and will be retried: {describe(error)}", log)
     else:
         if clear(name):
             log(f"{name} works again")

@@ -16,20 +16,22 @@ from quorate.network.proxy import proxy_options
 
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
 FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 23))
-"""Options with which gRPC receives at most 8 MiB of a stream before they are read, twice what Linux's TCP sends ahead
-by default. On a fast link, gRPC's own estimate grows to tens of MB, which it would hold for each stream."""
+"""gRPC options that fix the receive window of a stream at 8 MiB, twice Linux's default TCP send buffer.
+
+On a fast link, gRPC's own estimate grows to tens of MB, which it would buffer for each stream.
+"""
 
 
 def channel_options(settings: FederationSettings, direct: bool = False) -> list[tuple[str, int | str]]:
-    """Return gRPC's options of the connection between client and server, for either side.
+    """Return the gRPC options for a connection between client and server, for either side.
+
+    The limits that a side accepts do not depend on its own settings, because the other side's may differ. The names are
+    those of gRPC's `include/grpc/impl/channel_arg_names.h`. `keepalive_timeout_ms` has no effect in gRPC 1.85, which
+    waits a minute for the answer to a ping. A shorter timeout would disconnect clients on slow links, where the answer
+    queues behind an upload. So the server detects a lost client by its missing heartbeats, `ALIVE` or `KEEPALIVE`.
 
     Args:
-        direct: without the HTTP proxy that is in use.
-
-    What a side accepts does not depend on its own settings: the other's may differ within their limits. The names are
-    those of gRPC's `include/grpc/impl/channel_arg_names.h`. `keepalive_timeout_ms` has no effect in gRPC 1.85, which
-    waits a minute for the answer to a ping. Less would disconnect clients on slow links, where an answer follows an
-    upload: so the server notices that a client is gone by its signs of life, `ALIVE` or `KEEPALIVE`.
+        direct: whether to bypass the configured HTTP proxy.
     """
     interval = int(1000 * settings.keepalive)
     return [
@@ -101,5 +103,5 @@ async def back_off(attempt: int, first: float, longest: float) -> None:
 
 
 def is_foreign(details: str) -> bool:
-    """Return whether a connection failed because the server has no valid certificate of this federation."""
+    """Return whether gRPC's error details show that the server has no valid certificate of this federation."""
     return any(text in details for text in ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification", "Peer name"))

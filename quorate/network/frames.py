@@ -11,9 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from quorate.core.errors import RunError
 
 HEADER_BYTES = 1 << 20
-"""The largest header that is read."""
+"""The maximum size in bytes of a header that is read."""
 MAX_CHUNK = 1 << 26
-"""Bytes of tensors in one message, at most."""
+"""The maximum number of bytes of tensor data in one message."""
 
 _LENGTH = struct.Struct("<I")
 
@@ -30,7 +30,7 @@ class MalformedMessage(RunError):
 
 
 class Spec(BaseModel):
-    """Name of a message of tensors, with their dtypes and shapes."""
+    """The schema of a message of tensors: its name, and their dtypes and shapes."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -43,7 +43,7 @@ Specs = Annotated[tuple[Spec, ...], Field(max_length=64)]
 
 
 class MessageHeader(BaseModel):
-    """The header of a message; names of its fields and `kind` are sent as they stand here."""
+    """Base class of message headers; `kind` and the field names are part of the wire format."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="constants")
     kind: ClassVar[str]
@@ -53,13 +53,15 @@ H = TypeVar("H", bound=MessageHeader)
 
 
 def frame(header: MessageHeader, *content: bytes | memoryview) -> bytes:
-    """Return a message as bytes: length of kind and header (4 bytes), kind (8 bytes), header, and content."""
+    """Serialize a message: the length of kind and header (4 bytes), the kind (8 bytes), the JSON header, the
+    content.
+    """
     text = header.kind.encode().ljust(8) + header.model_dump_json().encode()
     return b"".join((_LENGTH.pack(len(text)), text, *content))
 
 
 def unframe(data: bytes, expected: Sequence[type[MessageHeader]]) -> tuple[MessageHeader, memoryview]:
-    """Return a message's header and the bytes after it.
+    """Parse and validate a serialized message; return its header and the payload bytes after it.
 
     Raises:
         MalformedMessage: if it is of no expected kind, or invalid.

@@ -24,7 +24,7 @@ _TRAILERS = 32
 
 
 class Refused(Exception):
-    """A request that is answered with an error status."""
+    """An exception that makes the handler answer a request with an HTTP error status."""
 
     def __init__(self, status: HTTPStatus, problem: str, hint: str | None = None) -> None:
         super().__init__(problem)
@@ -59,7 +59,7 @@ class RequestHandler(BaseHTTPRequestHandler):
         raise NotImplementedError
 
     def methods(self, path: str) -> Sequence[str]:
-        """Return which of GET and POST a path takes; all other methods are refused."""
+        """Return the HTTP methods (GET, POST or both) that a path accepts; all others are refused."""
         return "GET", "POST"
 
     def check_sender(self) -> None:
@@ -74,7 +74,9 @@ class RequestHandler(BaseHTTPRequestHandler):
         return self.common_headers
 
     def length_refusal(self, length: str | None) -> Refused:
-        """Return the refusal of a `Content-Length` that is too large, or (None) missing, repeated or invalid."""
+        """Build the `Refused` error for a `Content-Length` that is too large or, if None, missing, repeated or
+        invalid.
+        """
         if length is None:
             problem = "the request does not state its length in exactly one valid header"
             return Refused(HTTPStatus.LENGTH_REQUIRED, problem, "Content-Length: N")
@@ -96,7 +98,7 @@ class RequestHandler(BaseHTTPRequestHandler):
         return body
 
     def require_client(self) -> None:
-        """Raise a ConnectionError if the client has closed the connection, which must be one without TLS."""
+        """Raise `ConnectionError` if the client has disconnected; works only on connections without TLS."""
         timeout = self.connection.gettimeout()
         self.connection.settimeout(0)
         try:
@@ -113,7 +115,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             self.wfile.write(content)
 
     def send_file(self, kind: str, path: Path) -> None:
-        """Send a file, or its rest if the request has a header `Range: bytes=START-`."""
+        """Send a file, starting at the offset in the request's `Range: bytes=START-` header if there is one."""
         asked = re.fullmatch(r"bytes=([0-9]{1,18})-", self.headers.get("Range", ""))
         with path.open("rb") as file:
             size = path.stat().st_size
@@ -157,6 +159,7 @@ class RequestHandler(BaseHTTPRequestHandler):
         """Log nothing: URLs may hold secrets, and strangers would decide what is in the log."""
 
     def _handle(self, method: str) -> None:
+        """Validate the sender and method, route the request, and turn exceptions into error responses."""
         lengths = self.headers.get_all("Content-Length", ["0"])
         self._has_unread_body = lengths != ["0"] or "Transfer-Encoding" in self.headers
         path, self._has_answered = self.path.partition("?")[0], False
@@ -182,7 +185,7 @@ class RequestHandler(BaseHTTPRequestHandler):
         self._awaits_continue = False
 
     def _fail(self, error: Exception) -> None:
-        """Log an unexpected error, and answer with status 500; strangers don't learn its cause."""
+        """Log an unexpected error, and answer with status 500; a public server does not disclose the cause."""
         _log_once(f"an HTTP request has failed: {type(error).__name__}{place_of(error)}")
         self.close_connection = True
         if not self._has_answered:
@@ -190,6 +193,9 @@ class RequestHandler(BaseHTTPRequestHandler):
             self.refuse(Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the server has failed{cause}"))
 
     def _stated_length(self) -> str:
+        """Return the request's `Content-Length` as a string; raise `Refused` unless there is exactly one valid
+        value.
+        """
         length, *others = self.headers.get_all("Content-Length", [""])
         if others or "Transfer-Encoding" in self.headers or not (length.isascii() and length.isdigit()):
             raise self.length_refusal(None)
@@ -231,6 +237,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             left -= len(block)
 
     def _send_head(self, status: HTTPStatus, kind: str, length: int | None, headers: Mapping[str, str]) -> None:
+        """Send the status line and headers of a response, and extend the connection's deadline on a public server."""
         if isinstance(self.server, PublicServer):
             self.server.set_deadline(self.connection, length or 0)
         self._has_answered = True

@@ -20,8 +20,8 @@ class LimitedServer(ThreadingHTTPServer):
 
     Args:
         address: host and port; port 0 takes a free one.
-        most: connections.
-        refusal: what further ones receive before they are closed.
+        most: maximum number of simultaneous connections.
+        refusal: the bytes sent to connections over the limit before they are closed.
     """
 
     daemon_threads = True
@@ -62,8 +62,8 @@ class Limits(NamedTuple):
     """The limits of a `PublicServer`.
 
     Args:
-        connections: Most connections at a time.
-        per_network: Most connections at a time from one network.
+        connections: Maximum number of simultaneous connections.
+        per_network: Maximum number of simultaneous connections from one network.
         network_of: Maps an IP address to the network that it is counted in.
         seconds: Time for the TLS handshake and a whole request.
         slowest: Rate in bytes per second below which a download is ended.
@@ -77,7 +77,7 @@ class Limits(NamedTuple):
 
 
 class PublicServer(LimitedServer):
-    """Serves HTTPS to untrusted clients: each connection has a deadline, and each network a number of connections."""
+    """An HTTPS server for untrusted clients, with a deadline for each connection and a connection limit per network."""
 
     def __init__(
         self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], tls: ssl.SSLContext, limits: Limits
@@ -88,7 +88,7 @@ class PublicServer(LimitedServer):
         super().__init__(address, handler, limits.connections)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        """Serve one connection, in a thread of its own; the handshake is a part of it, so that nobody delays others."""
+        """Serve one connection in its own thread, including the TLS handshake, so that a slow client delays nobody."""
         network = self._limits.network_of(client_address[0])
         with self._lock:
             if self._of_network[network] >= self._limits.per_network:
@@ -109,7 +109,7 @@ class PublicServer(LimitedServer):
                 self._of_network -= Counter([network])  # this also removes a count of zero
 
     def set_deadline(self, connection: socket.socket, length: int) -> None:
-        """Give a connection the time for a request and for downloading `length` bytes, from now on."""
+        """Reset a connection's deadline, allowing time for one request and for downloading `length` bytes."""
         with self._lock:
             self._deadlines[connection] = time.monotonic() + self._limits.seconds + length / self._limits.slowest
 
@@ -124,7 +124,7 @@ class PublicServer(LimitedServer):
 
 @contextmanager
 def in_background(server: ThreadingHTTPServer) -> Iterator[None]:
-    """Answer requests while the context lasts."""
+    """Run an HTTP server in a background thread for the duration of the context, then shut it down."""
     thread = start_thread(lambda: server.serve_forever(poll_interval=0.1), f"HTTP server at port {server.server_port}")
     try:
         yield

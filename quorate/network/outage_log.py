@@ -1,4 +1,4 @@
-"""What a client logs while it can't reach its server."""
+"""Log messages of a client that can't reach its server."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ class OutageLog:
     """Logs for how long the server has been unreachable, and until when the client tries to reconnect.
 
     Args:
-        log: is called with each line of text.
+        log: the callback that receives each line of text.
     """
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log, self._since, self._due = log, -inf, 0.0
 
     def failed(self, reason: str, since: float, give_up: float | None) -> None:
-        """Note that an attempt to connect has failed.
+        """Record a failed connection attempt; log the first of an outage, and later ones at doubling intervals.
 
         Args:
             reason: the server's address, and the error.
@@ -42,10 +42,10 @@ class OutageLog:
 
 
 def about_last_run(finished: bool | None) -> str | None:
-    """Return what a client that finds no server may be waiting for; None if it has not taken part in a run yet.
+    """Return a hint on the last run for a client that finds no server; None if it has not taken part in a run yet.
 
     Args:
-        finished: whether it knows that its last run is finished; None: it has none.
+        finished: whether the client knows that its last run is finished; None: it has had no run.
     """
     if finished is None:
         return None
@@ -55,5 +55,5 @@ def about_last_run(finished: bool | None) -> str | None:
 
 
 def _clock(seconds: float) -> str:
-    """Return the local time in so many seconds."""
+    """Format the local time `seconds` from now, with the date if that is a day or more away."""
     return time.strftime("%H:%M:%S" if seconds < _DAY else "%Y-%m-%d %H:%M", time.localtime(time.time() + seconds))

@@ -1,7 +1,8 @@
-"""The HTTP proxy through which clients connect, by CONNECT (RFC 9110, section 9.3.6). There is none unless they say so.
+"""Optional HTTP proxy through which clients connect, using CONNECT (RFC 9110, section 9.3.6). Off by default.
 
-gRPC does this itself, and encrypts end to end: the proxy learns the server's address and the amount of data. An
-environment variable holds the setting, so that it is that of all connections, also of processes that a client starts.
+gRPC does the tunnelling itself, and encrypts end to end: the proxy learns only the server's address and the amount of
+data. The setting is kept in an environment variable, so that it applies to all connections, including those of
+processes that a client starts.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _USUAL = (
 _EXAMPLE = "--proxy http://proxy.example:3128"
 _REFUSED = re.compile(r"HTTP proxy returned response code (\d+)")  # gRPC's words
 _REASONS = {
-    "407": "it wants a user and a password: --proxy http://USER:PASSWORD@HOST:PORT",
+    "407": "it requires a user and a password: --proxy http://USER:PASSWORD@HOST:PORT",
     "403": "its operator has to allow CONNECT to the server's port",
 }
 
@@ -31,7 +32,8 @@ def use_proxy(proxy: str | None) -> None:
     """Connect through a proxy from now on.
 
     Args:
-        proxy: its address, or "environment" for the usual variables; None: nothing changes.
+        proxy: the proxy's address, or "environment" to read the usual proxy variables; None: leave the setting
+            unchanged.
 
     Raises:
         RecipeError: if it is not valid.
@@ -54,15 +56,15 @@ def proxy_options() -> list[tuple[str, int | str]]:
 
 
 def explained(reason: str) -> str:
-    """Return why a connection has failed, with what to do if a proxy has refused it."""
+    """Turn gRPC's error text for a proxy's refusal into advice; return any other reason unchanged."""
     if (found := _REFUSED.search(reason)) is None:
         return reason
-    what = _REASONS.get(found[1], "its operator knows why")
+    what = _REASONS.get(found[1], "ask its operator for the reason")
     return f"the HTTP proxy has refused the connection with status {found[1]}: {what}"
 
 
 def _address(proxy: str) -> str:
-    """Return a proxy's URL in the form that gRPC understands; it would ignore others, and connect directly."""
+    """Validate a proxy setting and return it as an http:// URL; gRPC would ignore other forms and connect directly."""
     if proxy == _ENVIRONMENT:
         proxy = next((os.environ[name] for name in _USUAL if os.environ.get(name)), "")
         if not proxy:

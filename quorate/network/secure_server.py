@@ -25,15 +25,15 @@ def listening(
     grace: float,
     calls: int | None = None,
 ) -> Iterator[int]:
-    """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+    """Run a gRPC server with mutual TLS at HOST:PORT during the context, and yield its port; port 0 takes a free one.
 
     Args:
-        threads: the most calls that are answered at a time.
-        grace: seconds in which calls may still be answered at the end.
-        calls: beyond which further ones are refused; None: they wait.
+        threads: maximum number of calls that are handled at a time.
+        grace: seconds that calls in progress get to finish at shutdown.
+        calls: maximum number of concurrent calls, beyond which calls are refused; None: they wait.
 
     Raises:
-        RunError: if that is not possible.
+        RunError: if the address can't be bound.
     """
     pool = ThreadPoolExecutor(threads, thread_name_prefix=service)
     server = grpc.server(pool, options=options, maximum_concurrent_rpcs=calls)
@@ -76,6 +76,7 @@ def server_credentials(key: bytes, certificate: bytes, authority: bytes) -> Any:
 
 
 def _add_port(server: Any, address: str, own: ServerIdentity | ServerCredentials, failure: RunError) -> int:
+    """Bind a mutual TLS port on the server and return its number; raise `failure` if that is not possible."""
     try:
         return int(server.add_secure_port(address, server_credentials(own.key, own.cert, own.ca)))
     except RuntimeError as error:

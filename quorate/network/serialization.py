@@ -51,7 +51,7 @@ _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in _SAFETENSORS_NA
 
 
 def specs_of(messages: Mapping[str, Message]) -> tuple[Spec, ...]:
-    """Return dtypes and shapes of messages, sorted by name."""
+    """Return the schema (`Spec`: dtypes and shapes) of each message, sorted by name."""
     return tuple(
         Spec(
             name=name,
@@ -63,11 +63,12 @@ def specs_of(messages: Mapping[str, Message]) -> tuple[Spec, ...]:
 
 
 def mismatch(specs: Sequence[Spec], limits: Mapping[str, Message], complete: bool = True) -> str | None:
-    """Return how declared tensors differ from those that the recipe's components send; None if they match.
+    """Describe how declared tensors differ from those that the recipe's components send; None if they match.
 
     Args:
-        limits: tensors of the expected dtypes and shapes, by name; of ragged ones, with the largest number of rows.
-        complete: no message may be missing.
+        limits: template tensors with the expected dtypes and shapes, by name; ragged ones have the maximum number of
+            rows.
+        complete: whether every expected message must be present.
     """
     names = [spec.name for spec in specs]
     if len(set(names)) < len(names) or not set(names) <= set(limits) or (complete and set(names) != set(limits)):
@@ -120,11 +121,11 @@ def deserialize(specs: Sequence[Spec], content: Tensor) -> dict[str, Message]:
 
 
 class Blob:
-    """Messages as one byte string, which is not copied until it is read.
+    """Messages viewed as one serialized byte string, which is not copied until it is read.
 
     Args:
-        messages: by name; they must not be changed afterwards.
-        chunk: bytes of a chunk.
+        messages: the messages by name; they must not be modified afterwards.
+        chunk: the size of a chunk in bytes.
     """
 
     def __init__(self, messages: Mapping[str, Message], chunk: int) -> None:
@@ -180,6 +181,7 @@ def _sha256(pieces: Sequence[bytes | memoryview]) -> str:
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
+    """Return a tensor's raw bytes, copying it only if it is not contiguous or not on the CPU."""
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
 

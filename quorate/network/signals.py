@@ -1,4 +1,4 @@
-"""Servers and clients end on signals in an orderly way."""
+"""Orderly shutdown of servers and clients on signals."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ def run_until_signal(main: Coroutine[Any, Any, T]) -> T:
     handled = {each: handler for each, handler in handled.items() if callable(handler)}
 
     async def cancellable() -> T:
+        """Install handlers that cancel the current task on a signal, then await the main coroutine."""
         task = asyncio.current_task()
         assert task is not None
         for each in handled:

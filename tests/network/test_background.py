@@ -59,7 +59,7 @@ def test_a_repeated_step_is_logged_once_when_it_fails_and_once_when_it_recovers(
             if fails:
                 raise OSError(errno.ENOSPC, "No space left on device", "a.json")
         seen.append(background.failures())
-    problem = "writing fails, and is tried again: `a.json`: No space left on device"
+    problem = "writing failed, and will be retried: `a.json`: No space left on device"
     assert (seen, log) == (["", problem, problem, "", ""], [problem, "writing works again"])
 
 

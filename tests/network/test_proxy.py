@@ -101,8 +101,8 @@ def test_a_proxy_gets_user_and_password(folder):
     ("status", "credentials", "how"),
     [
         (403, "", "status 403: its operator has to allow CONNECT to the server's port"),
-        (200, "me:secret", "status 407: it wants a user and a password: --proxy http://USER:PASSWORD@HOST:PORT"),
-        (502, "", "status 502: its operator knows why"),
+        (200, "me:secret", "status 407: it requires a user and a password: --proxy http://USER:PASSWORD@HOST:PORT"),
+        (502, "", "status 502: ask its operator for the reason"),
     ],
 )
 @pytest.mark.parametrize("relayed", [False, True])

@@ -1,4 +1,4 @@
-"""Files of a client's identity: its bundle and, if it has made its key itself, the request and the answer.
+"""A client's identity files: its certificate bundle and, if it made its own key, the signing request and answer.
 
 Files:
     NAME.json: the bundle, all that a client needs to connect, with its private key.
@@ -31,15 +31,15 @@ class _File(BaseModel):
 
 
 class _Signed(_File):
-    """What the authority gives to a client.
+    """The public fields of a bundle, which the certificate authority issues to a client.
 
     Args:
         quorate: the kind of file.
-        federation: its name.
-        name: of the client.
-        number: of the client, from 0.
-        addresses: of the server, HOST:PORT, tried in order.
-        certificate: PEM.
+        federation: the federation's name.
+        name: the client's name.
+        number: the client's number, counted from 0.
+        addresses: the server's addresses, HOST:PORT, tried in order.
+        certificate: the client's certificate, as PEM.
         authority: certificate of the authority that must have signed the server's, PEM.
     """
 
@@ -64,7 +64,7 @@ class Bundle(_Signed):
 
 
 class Answer(_Signed):
-    """An authority's answer to a request; it contains no secrets."""
+    """The certificate authority's answer to a signing request; it contains no secrets."""
 
     quorate: Literal["answer"] = "answer"
 
@@ -73,7 +73,7 @@ class Unanswered(_File):
     """The bundle of a client that has no certificate yet.
 
     Args:
-        name: that the client asks for.
+        name: the name that the client asks for.
         key: private key, PEM.
     """
 
@@ -87,7 +87,7 @@ _CONTENT: TypeAdapter[Bundle | Unanswered] = TypeAdapter(Annotated[Bundle | Unan
 
 
 def read(path: Path) -> Bundle:
-    """Read a bundle, with what an answer beside it adds.
+    """Read a bundle, applying the certificate from an answer file next to it, if there is one.
 
     Raises:
         DataError: if it is missing or damaged, can be read by others, or has no certificate yet.
@@ -98,24 +98,24 @@ def read(path: Path) -> Bundle:
     if isinstance(bundle, Unanswered):
         raise DataError(
             f"`{path}` has no certificate yet: the federation's operator has to answer the request",
-            f"put the answer beside it, as {answer}",
+            f"put the answer in the same folder, as {answer}",
         )
     return bundle
 
 
 def version(path: Path) -> tuple[tuple[int, int], ...]:
-    """Return what changes with a bundle, or an answer beside it."""
+    """Return a change marker for a bundle and its answer file: their modification times and inodes."""
     found = [each.stat() for each in (path, answer_path(path)) if each.exists()]
     return tuple((status.st_mtime_ns, status.st_ino) for status in found)
 
 
 def answer_path(bundle: Path) -> Path:
-    """Return where the answer to a bundle's request is expected."""
+    """Return the path at which the answer to a bundle's signing request is expected."""
     return bundle.with_name(f"{bundle.stem}.answer.json")
 
 
 def certificate_of(answer: Path) -> bytes | None:
-    """Return the certificate in an answer; None if there is none."""
+    """Return the certificate in an answer file; None if the file is missing or invalid."""
     try:
         return _parsed(Answer.model_validate_json, read_public(answer), answer, "answer").certificate.encode()
     except DataError:
@@ -123,11 +123,11 @@ def certificate_of(answer: Path) -> bytes | None:
 
 
 def request(path: Path, name: str) -> tuple[Path, str]:
-    """Write a request for a certificate, and return its file and the fingerprint of its key.
+    """Write a certificate signing request next to a bundle; return its path and the fingerprint of its key.
 
     Args:
-        path: the bundle; it is made, with a new key, unless it exists.
-        name: the client's.
+        path: path of the bundle; it is created with a new key if it does not exist.
+        name: the client's name.
 
     Raises:
         DataError: if the bundle is damaged, or another client's, or a file would be lost.
@@ -162,7 +162,7 @@ def read_public(path: Path) -> bytes:
 
 
 def to_json(bundle: Bundle | Answer) -> bytes:
-    """Return the content of a bundle's, or an answer's file."""
+    """Serialize a bundle or an answer to the JSON content of its file."""
     return _json(bundle)
 
 
@@ -178,11 +178,12 @@ def read_private(path: Path) -> bytes:
 
 
 def _read(path: Path) -> Bundle | Unanswered:
+    """Read and validate a bundle file, without applying an answer."""
     return _parsed(_CONTENT.validate_json, read_private(path), path, "bundle")
 
 
 def _completed(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bundle:
-    """Return a bundle with an answer's certificate, unless its own is as new; also write it."""
+    """Update a bundle with the answer's certificate, unless its own is at least as new; save it if possible."""
     answer = _parsed(Answer.model_validate_json, read_public(answer_path), answer_path, "answer")
     if isinstance(bundle, Bundle) and not _is_newer(answer.certificate, bundle.certificate):
         return bundle
@@ -196,10 +197,12 @@ def _completed(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bu
 
 
 def _is_newer(certificate: str, other: str) -> bool:
+    """Return whether the first PEM certificate became valid later than the other."""
     return x509.begins(certificate.encode()) > x509.begins(other.encode())
 
 
 def _parsed(validate: Callable[[bytes], T], content: bytes, path: Path, kind: str) -> T:
+    """Validate a file's JSON content, and turn a validation error into a `DataError` that names the file."""
     try:
         return validate(content)
     except ValidationError as error:

@@ -39,15 +39,15 @@ class _Entry(BaseModel):
 
 
 class RegisteredClient(_Entry):
-    """A client, or an operator.
+    """The registry's entry for a client or an operator.
 
     Args:
         name: unique among the clients, or the operators.
         fingerprint: SHA-256 of its certificate.
-        expires: when that certificate does.
-        former: the fingerprint of the one before, if the client has renewed it itself: it is valid until it expires,
-            since the answer may have been lost.
-        state: a revoked client can't be invited again.
+        expires: the expiry time of that certificate.
+        former: fingerprint of the previous certificate, if the client has renewed it itself; it stays valid until it
+            expires, since the answer may have been lost.
+        state: "invited" or "revoked"; a revoked client can't be invited again.
         predecessors: how many clients had its number before.
     """
 
@@ -73,12 +73,12 @@ class Registry(_Entry):
     """The clients and operators of a federation, and where its server listens.
 
     Args:
-        federation: its name.
+        federation: the federation's name.
         addresses: where clients reach the server, HOST:PORT.
-        port: for clients.
-        control_port: for operators.
-        clients: by number.
-        operators: they may query the status of a run, and stop it.
+        port: the server's port for clients.
+        control_port: the server's port for operators.
+        clients: the registered clients, indexed by client number.
+        operators: the registered operators, who may query the status of a run and stop it.
     """
 
     federation: str
@@ -90,6 +90,7 @@ class Registry(_Entry):
 
     @model_validator(mode="after")
     def _names_are_unique(self) -> Registry:
+        """Validate that no two clients, and no two operators, have the same name, ignoring case."""
         for members in (self.clients, self.operators):
             names = [member.name.casefold() for member in members]
             if len(set(names)) < len(names):
@@ -98,7 +99,7 @@ class Registry(_Entry):
 
     @property
     def registrations(self) -> list[int]:
-        """The registration of each client, by number."""
+        """The permanent id of each client (see `registration`), indexed by client number."""
         return [registration(number, client.predecessors) for number, client in enumerate(self.clients)]
 
     def client(self, name: str) -> tuple[int, RegisteredClient]:
@@ -116,12 +117,12 @@ class Registry(_Entry):
 
 
 def registration(number: int, predecessors: int) -> int:
-    """Return what identifies a client for ever: of the first one that has a number, this is the number."""
+    """Return a client's permanent id, which is never reused; for the first client with a number, it is that number."""
     return number + _NUMBERS * predecessors
 
 
 def number_and_predecessors(registration: int) -> tuple[int, int]:
-    """Return a client's number, and how many clients had it before."""
+    """Split a client's permanent id into its number, and how many clients had that number before."""
     return registration % _NUMBERS, registration // _NUMBERS
 
 
@@ -168,13 +169,13 @@ def locked_registry(folder: Path) -> Iterator[Registry]:
 
 
 def require_name(name: str, owner: str) -> str:
-    """Return a name if it can be used in a certificate and as a file name.
+    """Validate that a name can be used in a certificate and as a file name, and return it.
 
     Args:
         owner: "a client" or "a federation", for the message.
 
     Raises:
-        RecipeError: if it can't.
+        RecipeError: if the name is not valid.
     """
     if not _NAME.fullmatch(name):
         raise RecipeError(

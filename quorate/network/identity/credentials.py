@@ -1,4 +1,4 @@
-"""Identities in a federation: the certificates that servers, clients and operators present, and who is authenticated.
+"""Identities in a federation: the certificates of servers, clients and operators, and their authentication.
 
 Clients and operators connect to different ports, and each port trusts a certificate authority of its own: a client's
 certificate is not accepted at the control port, nor an operator's at the clients' port. Needs the extra
@@ -63,7 +63,7 @@ class ServerIdentity:
     The authorities' keys, `ca.key` and `control-ca.key`, are not needed and can be stored elsewhere.
 
     Args:
-        folder: created by `quorate federation init`.
+        folder: the federation's folder, created by `quorate federation init`.
         clients: credentials of the clients' port.
         control: credentials of the control port.
     """
@@ -123,7 +123,7 @@ class ServerIdentity:
 def authenticate(
     known: tuple[RegisteredClient, ...], pem: bytes, kind: str, federation: str
 ) -> tuple[int, RegisteredClient]:
-    """Return number and entry of the client or operator that has presented a certificate.
+    """Look up a presented certificate among the registered clients or operators; return the number and the entry.
 
     Args:
         kind: "client" or "operator".
@@ -146,7 +146,8 @@ def authenticate(
                 )
             return number, client
     raise AccessDenied(
-        f"the certificate {fingerprint[:16]}... is of no {kind} in federation `{federation}`, or has been replaced"
+        f"the certificate {fingerprint[:16]}... does not belong to any {kind} in federation `{federation}`, or has been"
+        " replaced"
     )
 
 
@@ -155,14 +156,14 @@ class ClientIdentity:
     """The identity of a client, or an operator, from its bundle.
 
     Args:
-        key: its private key, as PEM.
-        cert: its certificate; each connection reads it anew, since it may have been renewed.
+        key: the private key, as PEM.
+        cert: the certificate, as PEM; it is reread for each connection, since it may have been renewed.
         ca: the authority that must have signed the server's certificate.
-        name: unique in the federation.
-        number: from 0.
-        addresses: of the server, HOST:PORT, tried in order.
+        name: the client's or operator's name, unique in the federation.
+        number: the client's number, counted from 0.
+        addresses: the server's addresses, HOST:PORT, tried in order.
         federation: the federation's name.
-        bundle: the file, where a renewed certificate is stored; None: it is not renewed.
+        bundle: path of the bundle file, where a renewed certificate is stored; None: it is not renewed.
     """
 
     key: bytes = field(repr=False)
@@ -181,14 +182,14 @@ class ClientIdentity:
         return x509.sign(self.key, content)
 
     def signer(self, certificate: bytes, content: bytes, signature: bytes) -> str:
-        """Return the name of the client that has signed a content; see `x509.client_that_signed`."""
+        """Verify another client's signature, and return that client's name; see `x509.client_that_signed`."""
         return x509.client_that_signed(certificate, self.ca, content, signature)
 
     def renew(self, certificate: bytes) -> None:
-        """Use a new certificate of the same key, and store it in the bundle.
+        """Switch to a new certificate for the same key, and store it in the bundle.
 
         Raises:
-            DataError: if it is of another key or authority.
+            DataError: if the certificate is for another key or from another authority.
         """
         assert self.bundle is not None
         require_matching(KeyPair(self.key, certificate), self.ca, (self.bundle, Path("the answer"), self.bundle))
@@ -197,7 +198,7 @@ class ClientIdentity:
             write_atomically(self.bundle, self.to_json(), private=True)
 
     def _refresh(self) -> None:
-        """Use the bundle's certificate if its file has changed, and that is a later one of the same key."""
+        """Reload the certificate if the bundle file has changed and holds a newer one for the same key."""
         if self.bundle is None or (version := bundles.version(self.bundle)) == self._version:
             return
         self._version = version
@@ -241,14 +242,15 @@ class ClientIdentity:
         return identity
 
     def to_json(self, kind: Literal["client", "operator"] = "client") -> bytes:
-        """Return the bundle that `load` reads."""
+        """Serialize the identity as a JSON bundle, including the private key, in the format that `load` reads."""
         return bundles.to_json(bundles.Bundle(quorate=kind, key=self.key.decode(), **self._signed()))
 
     def answer(self) -> bytes:
-        """Return all of the bundle but the key, which the client has made itself."""
+        """Serialize the identity without its private key, as the answer for a client that has made its own key."""
         return bundles.to_json(bundles.Answer(**self._signed()))
 
     def _signed(self) -> dict[str, Any]:
+        """Return the fields that a bundle and an answer have in common: everything except the private key."""
         return {
             "federation": self.federation,
             "name": self.name,
@@ -260,7 +262,7 @@ class ClientIdentity:
 
 
 class _Renewable:
-    """The certificate of a `ClientIdentity`, which any process may renew in the bundle."""
+    """A descriptor for `ClientIdentity.cert` that reloads the certificate if another process has renewed it."""
 
     def __get__(self, identity: ClientIdentity, owner: object = None) -> bytes:
         identity._refresh()
@@ -274,5 +276,5 @@ ClientIdentity.cert = _Renewable()  # type: ignore[assignment]  # in place of a 
 
 
 def by_hand(bundle: Path, name: str) -> str:
-    """Return how a client's certificate is renewed if the server can't do it."""
+    """Return the hint on how to renew a client's certificate manually, when the server can't do it."""
     return f"type `quorate federation request {name} --out {typed(bundle)}`, and send the request to the operator"

@@ -1,4 +1,4 @@
-"""When people are reminded that a certificate expires: 30 and 7 days before, and afterwards."""
+"""Reminders that a certificate expires: 30 and 7 days before, and after expiry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def days_left(expires: datetime.datetime) -> float:
 
 
 def described(expires: datetime.datetime) -> str:
-    """Return when a certificate expires, as a verb."""
+    """Return a phrase such as "expires on DATE, in 3 days" or "expired on DATE"."""
     left = days_left(expires)
     if left <= 0:
         return f"expired on {expires:%Y-%m-%d}"
@@ -26,7 +26,7 @@ def described(expires: datetime.datetime) -> str:
 
 
 def due(expires: datetime.datetime, validity: float = _LONG) -> float | None:
-    """Return which reminder is due, by its days before the end; None if none is.
+    """Return the expiry reminder that is due, as its days before expiry (30, 7 or 0); None if none is due.
 
     Args:
         validity: days for which the certificate was issued.
@@ -36,17 +36,17 @@ def due(expires: datetime.datetime, validity: float = _LONG) -> float | None:
 
 
 class Reminders:
-    """Remembers which reminders were given."""
+    """Tracks which certificate expiry reminders have been given, so that each is given once."""
 
     def __init__(self) -> None:
         self._given = dict[Hashable, float]()
 
     def is_new(self, of: Hashable, due: float | None) -> bool:
-        """Return whether a reminder is due, and note that it is given.
+        """Return whether a reminder is due and has not been given yet, and mark it as given.
 
         Args:
             of: the certificate's owner.
-            due: see the function `due`.
+            due: the result of `due_reminder`.
         """
         if due is None:
             self._given.pop(of, None)

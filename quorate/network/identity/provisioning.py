@@ -46,11 +46,11 @@ def init(
     """Create a federation in a folder that is empty or does not exist.
 
     Args:
-        name: the federation's.
+        name: the federation's name.
         hosts: where clients reach the server, HOST or HOST:PORT; none: on this machine.
         port: where the server listens for clients; also the port of a host that is given without one.
         control_port: where it listens for operators.
-        days: for which certificates are valid.
+        days: validity of the certificates, in days.
 
     Raises:
         QuorateError: if the folder is not empty, or a name, host or port is not valid.
@@ -80,8 +80,8 @@ class Invitation:
 
     Args:
         bundle: the file to transfer to the client; without a key if it has made its own.
-        number: the client's.
-        fingerprint: of its certificate.
+        number: the client's number.
+        fingerprint: SHA-256 fingerprint of the client's certificate.
     """
 
     bundle: Path
@@ -103,7 +103,7 @@ def invite(
     Args:
         out: the file, which must not exist; None: NAME.json, or NAME.answer.json, in `invitations` of the folder.
         renew: replace the certificate of an invited client, which keeps its number.
-        request: for a certificate of a key that the client has made itself; the file then holds no key.
+        request: a certificate signing request for a key that the client has made itself; the file then holds no key.
 
     Raises:
         QuorateError: if the name is taken or revoked, or there is no client of that name to renew.
@@ -149,8 +149,8 @@ def enrol(folder: Path, requests: Mapping[int, tuple[str, bytes]], *, days: floa
     """Register clients that have made their keys themselves, and return their certificates by number.
 
     Args:
-        requests: name and certificate signing request by number: the next ones, or those of other clients, whose
-            certificates become invalid.
+        requests: name and certificate signing request, by client number. Use the next free numbers, or those of
+            existing clients, whose certificates then become invalid.
 
     Raises:
         QuorateError: if a name is taken, or a request is not valid; nobody is registered then.
@@ -170,20 +170,20 @@ def enrol(folder: Path, requests: Mapping[int, tuple[str, bytes]], *, days: floa
 
 
 def renew_client(folder: Path, presented: bytes, request: bytes) -> bytes:
-    """Return a new certificate for a client that has asked over its connection; it is valid for as long as the old one.
+    """Issue a new certificate to a connected client that asks for one, with the same validity period as the old one.
 
     The answer is also stored, so that a client gets the same one again if it was lost, or two processes have asked.
 
     Args:
         presented: the client's certificate; it stays valid until it expires.
-        request: for a certificate.
+        request: the client's certificate signing request.
 
     Raises:
         QuorateError: if the client is revoked or replaced, its request is not valid, or the authority's key is not in
             the folder, or expires itself.
     """
     if not (folder / "ca.key").exists():
-        raise DataError("the authority's key is kept elsewhere")
+        raise DataError("the certificate authority's key is not in the federation's folder")
     signer = _authority(folder, "ca")
     with client_registry.locked_registry(folder) as registry:
         number, client = authenticate(registry.clients, presented, "client", registry.federation)
@@ -238,6 +238,7 @@ def renew(folder: Path, hosts: Sequence[str] = (), days: float = _DAYS) -> Regis
 
 
 def _addresses(hosts: Sequence[str], port: int) -> tuple[str, ...]:
+    """Return each host as HOST:PORT, filling in the default port; without hosts, this machine's loopback addresses."""
     return tuple(format_address(*parse_address(host, port)) for host in hosts or ("localhost", _LOCAL))
 
 
@@ -265,6 +266,7 @@ def _identity(
     pair: KeyPair,
     addresses: tuple[str, ...],
 ) -> ClientIdentity:
+    """Build a client's or operator's `ClientIdentity` from its key pair and the named authority's certificate."""
     signer = (folder / f"{authority}.pem").read_bytes()
     return ClientIdentity(pair.key, pair.certificate, signer, client.name, number, addresses, registry.federation)
 
@@ -275,11 +277,13 @@ def _registered(name: str, certificate: bytes, predecessors: int = 0) -> Registe
 
 
 def _authority(folder: Path, name: str) -> KeyPair:
+    """Load the key and certificate of the named certificate authority from the federation's folder."""
     credentials = ServerCredentials.load(folder, name, name)
     return KeyPair(credentials.key, credentials.cert)
 
 
 def _write(folder: Path, name: str, pair: KeyPair) -> None:
+    """Write a key pair as NAME.key, readable only by its owner, and NAME.pem."""
     write_atomically(folder / f"{name}.key", pair.key, private=True)
     write_atomically(folder / f"{name}.pem", pair.certificate)
 

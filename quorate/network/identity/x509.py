@@ -45,7 +45,7 @@ def authority(name: str, days: float) -> KeyPair:
 
     Args:
         name: up to 64 characters.
-        days: for which its certificate is valid.
+        days: validity of the authority's certificate, in days.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     usage = x509.KeyUsage(*(bit in (5, 6) for bit in range(9)))  # key_cert_sign and crl_sign
@@ -64,9 +64,9 @@ def issue(
 
     Args:
         signer: the authority.
-        name: the subject's, up to 64 characters.
+        name: the subject's name, up to 64 characters.
         purpose: the end of a connection at which the certificate is accepted.
-        days: for which it is valid, at most as long as the authority's.
+        days: validity of the certificate in days, capped at the authority's expiry.
         hosts: names and addresses of a server.
     """
     key = ec.generate_private_key(ec.SECP256R1())
@@ -74,12 +74,12 @@ def issue(
 
 
 def request(key: bytes | None = None) -> KeyPair:
-    """Create a key, and in place of a certificate a request for one (PKCS #10), which `issue_for` accepts.
+    """Create a certificate signing request (PKCS #10) for `issue_for`; return it with its key, as a `KeyPair`.
 
     The authority chooses the name, so that the request has none.
 
     Args:
-        key: an earlier one, as PEM, which shows that the same client asks; None: a new one.
+        key: an existing private key, as PEM, which proves that the same client asks; None: generate a new key.
     """
     private = ec.generate_private_key(ec.SECP256R1()) if key is None else _private(key, "the key")
     signed = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(private, hashes.SHA256())
@@ -87,22 +87,22 @@ def request(key: bytes | None = None) -> KeyPair:
 
 
 def issue_for(signer: KeyPair, request: bytes, name: str, days: float) -> bytes:
-    """Return a client's certificate, as PEM, for a key that only the client has; see `issue`.
+    """Issue a client certificate, as PEM, for the public key in a signing request; see `issue`.
 
     Args:
         request: see `request`; nothing but its key is used.
 
     Raises:
-        DataError: see `is_of_same_key`.
+        DataError: see `has_same_key`.
     """
     return _signed(signer, _requested(request), name, "client", days)
 
 
 def is_of_same_key(request: bytes, certificate: bytes) -> bool:
-    """Return whether the owner of a certificate has signed a request.
+    """Return whether a signing request and a certificate have the same public key.
 
     Raises:
-        DataError: if the request is not valid, or its key of another kind.
+        DataError: if the request is not valid, or its key is not an ECDSA P-256 key.
     """
     return _requested(request) == x509.load_pem_x509_certificate(certificate).public_key()
 
@@ -111,7 +111,7 @@ def key_fingerprint(request: bytes) -> str:
     """Return the SHA-256 of a request's public key (SubjectPublicKeyInfo) in hexadecimal, for people to compare.
 
     Raises:
-        DataError: see `is_of_same_key`.
+        DataError: see `has_same_key`.
     """
     public = _requested(request).public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -120,6 +120,7 @@ def key_fingerprint(request: bytes) -> str:
 
 
 def _requested(request: bytes) -> ec.EllipticCurvePublicKey:
+    """Verify a certificate signing request's self-signature and key type, and return its public key."""
     try:
         asked = x509.load_pem_x509_csr(request)
         public, valid = asked.public_key(), asked.is_signature_valid
@@ -140,7 +141,7 @@ def _signed(
     days: float,
     hosts: Sequence[str] = (),
 ) -> bytes:
-    """Return a certificate of a public key; see `issue`."""
+    """Build a certificate for a public key and sign it with the authority's key; see `issue`."""
     issuer = certificate(signer.certificate, "the authority's certificate")
     signing_key = _private(signer.key, "the authority's key")
     left = (issuer.not_valid_after_utc - now()) / datetime.timedelta(days=1)
@@ -161,10 +162,10 @@ def _signed(
 
 
 def certificate(pem: bytes, what: str) -> x509.Certificate:
-    """Read a certificate.
+    """Parse a PEM certificate.
 
     Args:
-        what: it is, for the message.
+        what: description of the certificate, for the error message.
 
     Raises:
         DataError: if it can't be read.
@@ -176,7 +177,7 @@ def certificate(pem: bytes, what: str) -> x509.Certificate:
 
 
 def single(pem: bytes, what: str) -> bytes:
-    """Return the first certificate of a text alone, which may come from a stranger and hold further ones.
+    """Return only the first certificate in PEM text, which may come from an untrusted source and hold more.
 
     Raises:
         DataError: see `certificate`.
@@ -203,7 +204,7 @@ def expires(pem: bytes, what: str = "the certificate") -> datetime.datetime:
 
 
 def begins(pem: bytes, what: str = "the certificate") -> datetime.datetime:
-    """Return from when on a certificate is valid: of two, the later one was issued later.
+    """Return the start of a certificate's validity; of two certificates, the one with the later start is newer.
 
     Raises:
         DataError: see `certificate`.
@@ -221,11 +222,11 @@ def validity(pem: bytes, what: str = "the certificate") -> float:
 
 
 def require_matching(pair: KeyPair, authority: bytes, paths: tuple[Path, Path, Path]) -> None:
-    """Check that a certificate is of its key, and signed by its authority.
+    """Check that a certificate belongs to its private key, and is signed by the authority.
 
     Args:
-        authority: its certificate.
-        paths: of key, certificate and authority, for the message.
+        authority: the authority's certificate, as PEM.
+        paths: paths of the key, the certificate and the authority's certificate, for error messages.
 
     Raises:
         DataError: if one is damaged or does not match.
@@ -251,11 +252,11 @@ def sign(key: bytes, content: bytes) -> bytes:
 
 
 def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: bytes) -> str:
-    """Return the name of the client that has signed a content.
+    """Verify a signature and the signer's client certificate, and return the client's name.
 
     Args:
         own: the client's certificate. A server's is not accepted, though the same authority issues it.
-        authority: its certificate.
+        authority: the authority's certificate, as PEM.
 
     Raises:
         DataError: if the authority has not issued the certificate to a client, it has expired, or it is not the
@@ -266,9 +267,9 @@ def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: 
         signer.verify_directly_issued_by(issuer)
         usage = signer.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound) as error:
-        raise DataError("its certificate is not of this federation") from error
+        raise DataError("its certificate was not issued by this federation") from error
     if list(usage) != [_USAGES["client"]]:
-        raise DataError("its certificate is not of a client")
+        raise DataError("its certificate is not a client certificate")
     if not signer.not_valid_before_utc <= now() <= signer.not_valid_after_utc:
         raise DataError(f"its certificate expired on {signer.not_valid_after_utc:%Y-%m-%d}")
     public = signer.public_key()
@@ -282,6 +283,7 @@ def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: 
 
 
 def _builder(name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: float) -> x509.CertificateBuilder:
+    """Start a certificate with subject, issuer, public key, a random serial number and a validity of `days`."""
     issued = now()
     return (
         x509.CertificateBuilder()
@@ -296,6 +298,7 @@ def _builder(name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: fl
 
 
 def _general_name(host: str) -> x509.GeneralName:
+    """Return the subject alternative name for a host: an IP address or a DNS name."""
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
@@ -307,6 +310,7 @@ def _common_name(issuer: x509.Certificate) -> str:
 
 
 def _private(pem: bytes, what: str) -> ec.EllipticCurvePrivateKey:
+    """Parse an ECDSA private key from PEM; `what` describes it in error messages."""
     try:
         key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError) as error:

@@ -55,7 +55,7 @@ def test_a_request_is_of_the_standard_and_its_fingerprint_that_of_the_key(tmp_pa
 
 def test_a_bundle_without_an_answer_says_where_it_is_expected(north):
     with pytest.raises(
-        DataError, match=r"has no certificate yet: .*\nhint: put the answer beside it, as .*north\.answer"
+        DataError, match=r"has no certificate yet: .*\nhint: put the answer in the same folder, as .*north\.answer"
     ):
         ClientIdentity.load(north)
 

@@ -64,14 +64,14 @@ def test_a_running_server_follows_changes_of_the_registry(folder):
 def test_a_replaced_certificate_is_rejected(folder):
     server, before = ServerIdentity.load(folder), client(folder, "two")
     provisioning.invite(folder, "two", renew=True)
-    with pytest.raises(AccessDenied, match="is of no client in federation `ours`, or has been replaced"):
+    with pytest.raises(AccessDenied, match="does not belong to any client in federation `ours`, or has been replaced"):
         server.authenticate_client(before.cert)
     assert server.authenticate_client(client(folder, "two").cert) == (1, "two")
 
 
 def test_a_signed_certificate_that_is_not_registered_is_rejected(federation):
     forged = x509.issue(authority(federation), "one", "client", 1)
-    with pytest.raises(AccessDenied, match="is of no client"):
+    with pytest.raises(AccessDenied, match="does not belong to any client"):
         ServerIdentity.load(federation).authenticate_client(forged.certificate)
 
 
@@ -89,9 +89,9 @@ def test_operators_and_clients_are_not_accepted_for_each_other(federation):
     operator = ClientIdentity.load(federation / "operator.json", "operator")
     assert server.authenticate_operator(operator.cert) == "operator"
     assert operator.addresses == ("fl.example.org:9093", "10.0.0.1:9093", "127.0.0.1:9093")
-    with pytest.raises(AccessDenied, match="is of no client"):
+    with pytest.raises(AccessDenied, match="does not belong to any client"):
         server.authenticate_client(operator.cert)
-    with pytest.raises(AccessDenied, match="is of no operator"):
+    with pytest.raises(AccessDenied, match="does not belong to any operator"):
         server.authenticate_operator(client(federation).cert)
     assert operator.ca == server.control.ca != server.ca
 

@@ -95,7 +95,7 @@ def test_renewal_changes_the_addresses_and_the_operator(folder):
     assert provisioning.renew(folder, ["new.example.org:443"]).addresses == ("new.example.org:443",)
     assert json.loads((folder / "operator.json").read_text())["certificate"] != before["certificate"]
     server = ServerIdentity.load(folder)
-    with pytest.raises(QuorateError, match="is of no operator"):
+    with pytest.raises(QuorateError, match="does not belong to any operator"):
         server.authenticate_operator(before["certificate"].encode())
     invitation = provisioning.invite(folder, "one")
     assert ClientIdentity.load(invitation.bundle).addresses == ("new.example.org:443",)
