@@ -29,7 +29,7 @@ input is 0 up to rounding, it is active on one machine and not on another. A few
 So that a forger can't use this room, `verify` also measures the effect of rounding; see `quorate.proofs.rounding`.
 """
 MAX_TOLERANCE = 0.5
-"""The tolerance from which on a proof is nearly worthless."""
+"""The tolerance at or above which a proof is nearly worthless."""
 _MAX_BY_PROBES = 0.4  # probes exaggerate rounding errors, so that they alone never make a tolerance worthless
 
 
@@ -37,10 +37,10 @@ class Calibration(Document):
     """The result of a calibration.
 
     Args:
-        format: its version.
+        format: version of the file format.
         weights, rest: the tolerance, at least 0.05; see `Tolerance`.
-        apart: the largest relative distance between two honest ends of a segment.
-        reference: the distance between trainings with different seeds, relative to the same length.
+        apart: the largest relative distance between two honest results of the same segment.
+        reference: the distance between training runs with different seeds, relative to how far the weights have moved.
         parts: number of segments that were computed.
         every: steps per segment.
         threads: the numbers of threads that were compared.
@@ -64,7 +64,7 @@ class Calibration(Document):
         """
         if max(self.weights, self.rest) >= MAX_TOLERANCE:
             raise DataError(
-                f"after {self.every} steps, the relative distance of honest trainings is up to {self.apart:.2g} for"
+                f"after {self.every} steps, the relative distance of honest training runs is up to {self.apart:.2g} for"
                 f" weights and {self.rest / _MARGIN:.2g} for optimizer state, so that a comparison would prove next to"
                 " nothing",
                 "take checkpoints more often, e.g. every 4 steps, or verify on a machine like the worker's",
@@ -79,15 +79,16 @@ def calibrate(
     thread_counts: Sequence[int] = (1, 2),
     on_segment: Callable[[int, float], None] = lambda segment, distance: None,
 ) -> Calibration:
-    """Compute the first segments of a training with different numbers of threads, each from the same state.
+    """Calibrate the verification tolerance by replaying the first segments with different numbers of threads.
 
-    Threads have no effect on small models. So the segments are also computed from weights with other last bits.
+    Each replay starts from the same state. Threads have no effect on small models, so the segments are also replayed
+    from weights whose last bits are perturbed.
 
     Args:
         every: steps per segment.
         segments: number of segments.
         thread_counts: numbers of threads; the others are compared with the first.
-        on_segment: called with each segment's number and the relative distance of its ends.
+        on_segment: called with each segment's number and the relative distance between its results.
     """
     job = job_of(procedure, "", every)
     segments = min(segments, job.checkpoints - 1)

@@ -1,7 +1,7 @@
-"""Challenges: the segments of a training that a verifier checks, drawn after the worker has committed to all of it.
+"""Challenges: the segments of a training run that a verifier checks, drawn after the worker has committed to the run.
 
-A segment is the training between two consecutive checkpoints. If a share rho of the segments is forged, m random ones
-contain a forged one with a probability of at least 1 - (1 - rho)^m. A predictable choice, such as "the largest
+A segment is the training between two consecutive checkpoints. If a fraction rho of the segments is forged, m random
+ones contain a forged one with a probability of at least 1 - (1 - rho)^m. A predictable choice, such as "the largest
 updates", would prove nothing.
 """
 
@@ -18,10 +18,10 @@ from quorate.proofs.claim import MAX_CHECKPOINTS, Claim, Digest, Document
 
 
 class Challenge(Document):
-    """A verifier's request to a worker.
+    """A verifier's request for the checkpoints that it needs to recompute some segments of a worker's proof.
 
     Args:
-        format: its version.
+        format: version of the file format.
         claim: the claim's `id`.
         parts: the segments, counted from 0, ascending: segment i lies between checkpoints i and i + 1.
         ends: also request the first checkpoint, and those at the segments' ends; a comparison of bits needs only
@@ -46,7 +46,7 @@ def required_segments(detect: float, forged: float) -> int:
 
     Args:
         detect: the required probability, in (0, 1).
-        forged: the share rho of forged segments, in (0, 1].
+        forged: the fraction rho of forged segments, in (0, 1].
 
     Returns:
         m = log(1 - detect) / log(1 - forged), rounded up.

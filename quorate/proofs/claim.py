@@ -1,7 +1,7 @@
-"""The claim: a worker's signed commitment to a finished training, made before any challenge.
+"""The claim: a worker's signed commitment to a finished training run, made before any challenge.
 
 It contains the root of a Merkle tree over the digests of all checkpoints, so that none can be changed once the
-challenge is known. It also contains the settings of the training, which the verifier compares with its own.
+challenge is known. It also contains the training settings, which the verifier compares with its own.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Document(BaseModel):
 
 
 class Platform(Document):
-    """The determinism class of the worker's machine: others round differently.
+    """The determinism class of the worker's machine: the properties that determine its floating-point rounding.
 
     Args:
-        torch: its version.
+        torch: version of torch.
         machine: architecture of the processor.
-        vectors: its vector instructions that torch uses.
+        vectors: the processor's vector instructions that torch uses.
         device: "cpu" or the name of a GPU.
-        threads: of torch.
+        threads: number of torch's threads.
         arithmetic: digest of a short calculation; "" if it is not known, as in proofs of version 0.1.
     """
 
@@ -65,14 +65,14 @@ class Platform(Document):
 
 
 class Job(Document):
-    """The training that was agreed on, equal for the worker and the verifier.
+    """The specification of the training run that the worker and the verifier have agreed on.
 
     Args:
         nonce: hexadecimal digits that the verifier has drawn for this training and this worker; "" without a nonce.
         declared: the settings of the training, by name.
         data: the Merkle root of the training samples.
         samples: number of training samples.
-        steps: of the training.
+        steps: number of training steps.
         every: steps between two checkpoints.
     """
 
@@ -104,15 +104,15 @@ class Job(Document):
 
 
 class Claim(Document):
-    """A signed commitment to a training.
+    """A worker's signed commitment to a training run.
 
     Args:
-        format: its version.
-        job: the training.
+        format: version of the file format.
+        job: the specification of the training run.
         platform: the determinism class in which it ran.
-        root: of the Merkle tree over the checkpoints.
+        root: root of the Merkle tree over the checkpoints.
         worker: the worker's public key.
-        signature: of all other fields.
+        signature: the worker's signature of all other fields.
         quorate: The version that has recorded the training; "" in proofs of versions up to 0.3.
     """
 
@@ -125,7 +125,7 @@ class Claim(Document):
     quorate: Version = ""
 
     def unsigned(self) -> bytes:
-        """Return the content that is signed."""
+        """Return the bytes that the worker signs: the digest of all fields except the signature."""
         return digest_of_json(self.model_dump(mode="json", exclude={"signature"}))
 
     @property
@@ -153,7 +153,7 @@ def parse_document(content: bytes, kind: type[DocumentType], name: str) -> Docum
     """Parse a document from its text; see `read_document`.
 
     Args:
-        name: of the document, for the message.
+        name: name of the document, for error messages.
     """
     try:
         value = json.loads(content)
@@ -191,5 +191,6 @@ def differing_settings(claimed: Mapping[str, Any], expected: Mapping[str, Any]) 
 
 
 def _short(value: Any) -> str:
+    """Format a value as JSON, truncated to 80 characters."""
     text = json.dumps(value)
     return text if len(text) <= 80 else f"{text[:77]}..."

@@ -42,9 +42,9 @@ class AcceptedReply(_Strict):
 
     Args:
         client: the client's number.
-        round: of the request, from 1.
+        round: the round of the request, counted from 1.
         numbers: metrics of the reply, e.g. the number of samples.
-        digest: of the reply's tensors.
+        digest: digest of the reply's tensors.
     """
 
     client: Count
@@ -57,7 +57,8 @@ class CountedReply(AcceptedReply):
     """A reply that went into the model, with its weight.
 
     Args:
-        weight: its share in the model is the weight over the round's `total`.
+        weight: the reply's aggregation weight; its contribution to the model is this weight divided by the round's
+            `total`.
     """
 
     weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -72,12 +73,12 @@ class RoundHead(_Strict):
     """The commitment to a round, without its replies.
 
     Args:
-        round: from 1.
-        previous: digest of the head before; of "" in the first round.
+        round: the round, counted from 1.
+        previous: digest of the previous round's head; the digest of "" in the first round.
         before, after: digests of the model's parameters.
         count: number of replies.
         total: sum of their weights.
-        root: of the Merkle tree over the replies.
+        root: root of the Merkle tree over the replies.
     """
 
     round: Round
@@ -98,7 +99,7 @@ class CommittedRound(RoundHead):
     """The commitment to a round, with its replies.
 
     Args:
-        replies: that went into the model.
+        replies: the replies that went into the model.
     """
 
     replies: tuple[CountedReply, ...]
@@ -109,7 +110,7 @@ class CommittedRound(RoundHead):
         return RoundHead(**{name: getattr(self, name) for name in RoundHead.model_fields})
 
     def opening(self, client: int, round: int) -> Opening | None:
-        """Return the proof that this round contains a client's reply to the request of a round; None if it does not."""
+        """Return the Merkle proof that this round contains a client's reply for `round`; None if it does not."""
         for place, each in enumerate(self.replies):
             if (each.client, each.round) == (client, round):
                 siblings = Merkle([reply.leaf for reply in self.replies]).opening(place)
@@ -126,7 +127,7 @@ class Opening(_Strict):
     siblings: Annotated[tuple[Digest, ...], Field(max_length=64)]
 
     def verify(self, accepted: AcceptedReply, weight: float) -> str | None:
-        """Return what is wrong; None if the round contains the reply unchanged.
+        """Check that the round contains the client's reply unchanged; return a description of the problem, or None.
 
         Args:
             accepted: the client's own record of the reply.
@@ -137,7 +138,7 @@ class Opening(_Strict):
         if root is None or root.hex() != self.head.root:
             return "is not in the round's tree"
         if (self.reply.client, self.reply.round) != (accepted.client, accepted.round):
-            return "is that of another client or round"
+            return "belongs to another client or round"
         if self.reply.digest != accepted.digest:
             return "was altered: its tensors have another digest"
         if self.reply.numbers != accepted.numbers:
@@ -156,7 +157,7 @@ def accepted_reply(reply: Reply, names: Sequence[str]) -> AcceptedReply:
     """Return the record of a reply, with its digest.
 
     Args:
-        names: of the reply's updates.
+        names: names of the updates in the reply.
     """
     digests = {name: [digest_of(tensor).hex() for tensor in reply.message(name)] for name in names}
     numbers = {name: float(value) for name, value in reply.numbers.items()}
@@ -169,9 +170,9 @@ class Commitments:
     """Writes the commitments of a run, round by round; see `quorate.federated.round_log.Publish`.
 
     Args:
-        folder: of the run.
+        folder: the run folder.
         initial: (d,), the initial parameters.
-        names: of the updates in every reply.
+        names: names of the updates in every reply.
         after: rounds done before the run is resumed; the commitments of later rounds are removed.
     """
 
@@ -221,6 +222,7 @@ def read(path: Path, kind: type[Line]) -> list[Line]:
 
 
 def _lines(path: Path, kind: type[Line]) -> Iterator[Line]:
+    """Yield the validated records of a JSON Lines file, ignoring a truncated last line."""
     try:
         with path.open("rb") as file:
             for number in range(1, 1 << 31):

@@ -21,10 +21,10 @@ _LEVEL = 1  # of compression: higher levels take several times as long for 1 % l
 
 
 def encode(state: State, base: State) -> dict[str, Tensor]:
-    """Return the difference of a state from another one with the same names, dtypes and shapes.
+    """Compress a state losslessly as its XOR difference from a base with the same names, dtypes and shapes.
 
     Returns:
-        Bytes (n,) of uint8, by the size of the numbers and the significance of the byte.
+        Byte tensors (n,), uint8, keyed by element size and byte position.
     """
     delta = {}
     for size, names in _names_by_size(base).items():
@@ -37,7 +37,7 @@ def encode(state: State, base: State) -> dict[str, Tensor]:
 
 
 def decode(delta: Mapping[str, Tensor], base: State) -> dict[str, Tensor]:
-    """Return the state that `encode` was given; takes no more memory than the base, whatever the input.
+    """Reconstruct a state from its difference and the base; uses no more memory than the base, whatever the input.
 
     Raises:
         DataError: if it is not a valid difference from this base.
@@ -57,6 +57,9 @@ def decode(delta: Mapping[str, Tensor], base: State) -> dict[str, Tensor]:
 
 
 def _decompressed(stored: Tensor | None, length: int) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
+    """Return a stored byte plane of exactly `length` bytes, decompressing it if needed; raise `DataError` if
+    invalid.
+    """
     if stored is None or stored.dtype != torch.uint8 or stored.dim() != 1 or len(stored) > length:
         raise DataError("a tensor of the difference is missing or of another type")
     if len(stored) == length:
@@ -67,12 +70,12 @@ def _decompressed(stored: Tensor | None, length: int) -> np.ndarray[tuple[int], 
     except zlib.error as error:
         raise DataError(f"the difference is damaged: {error}") from error
     if len(content) != length or not decompressor.eof:
-        raise DataError("the difference is from a checkpoint of another size")
+        raise DataError("the difference was computed from a checkpoint of another size")
     return np.frombuffer(content, np.uint8)
 
 
 def _names_by_size(state: State) -> dict[str, list[str]]:
-    """Return the names of tensors by the bytes of a number, in order."""
+    """Group the sorted tensor names by element size in bytes."""
     names: dict[str, list[str]] = {}
     for name in sorted(state):
         names.setdefault(str(state[name].element_size()), []).append(name)
@@ -80,6 +83,6 @@ def _names_by_size(state: State) -> dict[str, list[str]]:
 
 
 def _byte_planes(state: State, names: list[str]) -> np.ndarray[tuple[int, int], np.dtype[np.uint8]]:
-    """Return the bytes of tensors by their significance, (bytes of a number, n)."""
+    """Return the bytes of the named tensors grouped by significance, as (element size, number of elements)."""
     flat = torch.cat([state[name].contiguous().reshape(-1).view(torch.uint8) for name in names]).numpy()
     return np.ascontiguousarray(flat.reshape(-1, state[names[0]].element_size()).T)

@@ -18,7 +18,7 @@ from quorate.core.arithmetic import arithmetic_class
 
 @dataclass(frozen=True)
 class Determinism:
-    """Everything that the bits of a training depend on, apart from the training itself.
+    """The machine properties and settings that the exact bits of a training result depend on.
 
     Args:
         torch: version of torch.
@@ -37,12 +37,12 @@ class Determinism:
     arithmetic: str = ""
 
     def differences(self, other: Determinism) -> list[str]:
-        """Return a message for each field that differs, e.g. "threads (2, here 1)", but the arithmetic."""
+        """Return a message for each field that differs, except `arithmetic`, e.g. "threads (2, here 1)"."""
         mine, theirs = asdict(replace(self, arithmetic="")), asdict(replace(other, arithmetic=""))
         return [f"{name} ({mine[name]}, here {theirs[name]})" for name in mine if mine[name] != theirs[name]]
 
     def rounds_alike(self, other: Determinism) -> bool:
-        """Return whether short calculations give equal bits; a training may do so even if they don't."""
+        """Return whether a short test calculation gives the same bits in both classes, or its result is unknown."""
         return not self.arithmetic or not other.arithmetic or self.arithmetic == other.arithmetic
 
 

@@ -1,4 +1,4 @@
-"""Resolving a dispute: two workers had the same training and got different results; which one is correct?
+"""Resolve a dispute: find out which of two workers is right when the same training gave different results.
 
 The referee requests the digest of both states in the middle of the training, and continues in the half in which they
 start to differ, until one step is left: the states agree before it, and differ after it. The referee recomputes this
@@ -33,18 +33,18 @@ class Party(Protocol):
     """A worker in a dispute, as the referee sees it."""
 
     def digest(self, step: int) -> bytes:
-        """Return the digest of its state after a step."""
+        """Return the digest of the worker's state after a step."""
 
     def state(self, step: int) -> State:
-        """Return its state after a step."""
+        """Return the worker's state after a step."""
 
 
 class Prover:
     """A worker whose proof is on disk; states between two checkpoints are recomputed.
 
     Args:
-        folder: of its proof.
-        procedure: the training.
+        folder: the folder of the worker's proof.
+        procedure: the training procedure, used to recompute states.
     """
 
     def __init__(self, folder: Path, procedure: Procedure) -> None:
@@ -96,7 +96,7 @@ def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
     """
     job = one.claim.job
     if job != other.claim.job:
-        raise DataError("the two proofs are not of the same training with the same nonce", "quorate proof show")
+        raise DataError("the two proofs are not for the same training run with the same nonce", "quorate proof show")
     require_same_training(procedure, job)
     for prover in (one, other):
         _require_comparable(prover, procedure)
@@ -111,7 +111,7 @@ def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
 
 
 def _require_comparable(prover: Prover, procedure: Procedure) -> None:
-    """Refuse a proof that its worker has not signed in this form, or that is from another determinism class."""
+    """Raise if a proof does not match its signed claim, or comes from another determinism class than this machine's."""
     claim = prover.claim
     is_valid = is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature))
     if not is_valid or prover.proof.root.hex() != claim.root:
@@ -126,7 +126,7 @@ def _require_comparable(prover: Prover, procedure: Procedure) -> None:
 
 
 def _is_correct(prover: Prover, segments: list[int], procedure: Procedure) -> bool:
-    """Return whether the initial weights of a proof are those of the seed, and these segments have the referee's bits.
+    """Return whether a proof's initial weights match the seed, and these segments recompute bit for bit.
 
     Raises:
         DataError: if they differ, but the worker may be honest.
@@ -148,7 +148,7 @@ def dispute(
     job: Job,
     on_comparison: Callable[[int, bool], None] = lambda step, equal: None,
 ) -> Outcome:
-    """Find a step before which two workers agree and after which they differ, and who has computed it correctly.
+    """Bisect to a step at which two workers' states start to differ, and recompute it to see who is correct.
 
     Args:
         procedure: the training, of which at most one step is recomputed.
@@ -178,7 +178,7 @@ def dispute(
 
 
 def _agreed_state(one: Party, other: Party, step: int, digest: bytes, initial: State) -> State:
-    """Return the state whose digest both workers have sent, from either of them."""
+    """Fetch the state with the agreed digest from whichever worker provides it."""
     for party in (one, other):
         state = party.state(step)
         if digest_of_state(state) == digest:

@@ -61,7 +61,7 @@ def check(
     q: int = Q,
     thresholds: Distances = THRESHOLDS,
 ) -> list[CheckedUpdate]:
-    """Recompute the largest updates of each epoch.
+    """Recompute the `q` largest updates of each epoch, and compare each result with the next checkpoint.
 
     Args:
         states: the checkpoints, from the initial weights on.
@@ -83,7 +83,7 @@ def check(
 
 
 def initial_weights_fit(state: State, fresh: State) -> bool:
-    """Return whether initial weights could be from the same distribution as others, tensor by tensor.
+    """Return whether initial weights could come from the same distribution as freshly drawn ones, tensor by tensor.
 
     A Kolmogorov-Smirnov test with a p-value of at least 0.01 over the number of tensors; constant tensors must be
     equal.

@@ -64,8 +64,8 @@ class Loop:
     """A plain training loop as a `Procedure`, which can be replayed.
 
     Args:
-        model: its parameters and buffers are written to.
-        optimizer: of the model's parameters; its settings are part of the job, and its state is written to.
+        model: the model; its parameters and buffers are overwritten.
+        optimizer: the model's optimizer; its settings are part of the job, and its state is overwritten.
         data: the training samples, on the model's device.
         step: the body of the loop: (model, optimizer, x, y); may depend on nothing else but torch's random state.
         steps: number of steps.
@@ -125,7 +125,7 @@ class Loop:
         return next(self.model.parameters()).device
 
     def begin(self, rand: Rand) -> State:
-        """Return the initial state; model and optimizer are set to it."""
+        """Initialise the model and reset the optimizer from the random stream, and return that initial state."""
         with seeded(rand.fold("model").seed, self.device):
             self._initialize(self.model)
         self.optimizer.state.clear()
@@ -187,19 +187,21 @@ class Loop:
             yield self.data.x[samples], self.data.y[samples]
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
+        """Return a digest of the random seeds and sample indices of steps `first` to `last - 1`."""
         hashed = hashlib.sha256()
         for step in range(first, last):
             hashed.update(rand.fold("step", step).seed.to_bytes(8, "little") + digest_of(self._indices(step, rand)))
         return hashed.digest()
 
     def _indices(self, step: int, rand: Rand) -> Tensor:
+        """Return the indices of the samples in a step's batch."""
         if self._shards is None or self._shards[0] != rand:
             self._shards = rand, DataShards(self.data, iid, 1, rand)
         return self._shards[1].indices(0, step, self._batch)
 
 
 class LoopRecording:
-    """The batches of a recorded loop; see `record`."""
+    """An iterable over the batches of a recorded loop, which adds a checkpoint every few steps; see `record`."""
 
     def __init__(self, loop: Loop, recording: Recording, rand: Rand) -> None:
         self._loop, self._recording, self._rand = loop, recording, rand
@@ -217,6 +219,7 @@ class LoopRecording:
         return self._recording.job
 
     def _drawn(self) -> bytes:
+        """Return the digest of the random choices from the current step to the next checkpoint."""
         return self._loop.drawn(self.step, min(self.step + self.job.every, self.job.steps), self._rand)
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
@@ -285,7 +288,7 @@ def record(
     if loop_recording.step < steps:
         recording.close()
         raise DataError(
-            f"the loop has ended after {loop_recording.step} of {steps} steps, so that there is no proof",
+            f"the loop has ended after {loop_recording.step} of {steps} steps, so there is no proof",
             "iterate over the recording to its end; the same call resumes from the last checkpoint",
         )
     recording.close()
@@ -293,6 +296,7 @@ def record(
 
 
 def _unused_step(*_: Any) -> None:
+    """Raise: a placeholder for the step function, which is never called while the user's loop is recorded."""
     raise AssertionError("a recorded loop computes its steps itself")
 
 
@@ -302,7 +306,7 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Tensor]:
 
 
 def _restored(key: str, value: Tensor, parameter: Tensor) -> Tensor:
-    """Return a copy of optimizer state on its original device: the parameter's, but the CPU for counters of steps."""
+    """Copy a saved optimizer state tensor to the parameter's device; step counters stay on the CPU."""
     if key == "step":
         return value.clone()
     like = parameter if value.shape == parameter.shape else value

@@ -35,16 +35,16 @@ def is_honest_update(
     batch: int | Literal["full"] = 32,
     largest: float = 8.0,
 ) -> bool:
-    """Return whether a group has committed to the update that follows from its data.
+    """Recompute a group's masked update from its data, and return whether it matches the committed digest.
 
     Args:
         committed: (32,), the digest of the group's message, from the state after the step.
-        masks: of that message, from a member of the group.
-        training: with the shards of the group's members.
+        masks: the masks of that message, obtained from a member of the group.
+        training: the prepared task, with the shards of the group's members.
         roles: see `quorate.programs.blind_vote.roles_of`.
         parameters: (d,), before the step.
         step: counted from 0.
-        batch, largest: as in the run.
+        batch, largest: the run's batch size, and the largest magnitude of its fixed-point encoding.
     """
     members = roles.groups[group]
     gradients = [training.gradient(parameters, training.original_batch(member, step, batch))[1] for member in members]

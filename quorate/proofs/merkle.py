@@ -18,9 +18,7 @@ EMPTY = hashlib.sha256(b"").digest()
 
 
 def leaf(*parts: bytes) -> bytes:
-    """Return the leaf of a content in several parts, each of a fixed length, so that their boundaries are
-    unambiguous.
-    """
+    """Hash content into a Merkle leaf; each part must have a fixed length, so that boundaries are unambiguous."""
     return hashlib.sha256(b"\0" + b"".join(parts)).digest()
 
 
@@ -59,7 +57,7 @@ class Merkle:
 
 
 def root_by(leaf: bytes, index: int, count: int, opening: Sequence[bytes]) -> bytes | None:
-    """Return the root of a list of `count` leaves with this leaf at an index; None if the opening is malformed.
+    """Compute the root of a tree of `count` leaves from one leaf, its index and its opening; None if malformed.
 
     The caller compares the result with the root that was committed to.
     """

@@ -1,4 +1,4 @@
-"""The interface of a reproducible training, which worker and verifier can replay from any checkpoint."""
+"""The interface of a reproducible training run, which worker and verifier can replay from any checkpoint."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.tasks import Data
 
 
 class Procedure(Protocol):
-    """A training as a pure function of a random stream; every replay gives the same bits."""
+    """A training run as a pure function of a random stream; every replay gives the same bits."""
 
     @property
     def declared(self) -> Mapping[str, Any]:
@@ -48,7 +48,7 @@ class Procedure(Protocol):
         """
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
-        """Return a digest of all random choices of the steps from `first` on, before `last`."""
+        """Return a digest of all random choices made in steps `first` to `last - 1`."""
 
     def model_at(self, state: State, rand: Rand) -> State:
         """Return the tensors of the trained model by name, given the final state."""
@@ -59,7 +59,7 @@ class HasUntrained(Protocol):
     """A procedure whose model has parts that training does not change."""
 
     def untrained(self, rand: Rand) -> Set[str]:
-        """Return the names in `model_at` that a delivered model may lack."""
+        """Return the names of the untrained tensors in `model_at`, which a delivered model may omit."""
 
 
 @runtime_checkable
@@ -84,7 +84,9 @@ class MayCompareBits(Protocol):
 
     @property
     def compares_bits(self) -> bool:
-        """Whether they do, so that a checkpoint from a machine that rounds otherwise can stop the training."""
+        """Whether workers compare results bit by bit, so that a checkpoint with different rounding can stop
+        training.
+        """
 
 
 @runtime_checkable
@@ -96,7 +98,7 @@ class MayDeliverOtherModel(Protocol):
 
 
 def group_weights(procedure: Procedure, state: State) -> State:
-    """Return a state for measuring distances, with all weights under "weights/"."""
+    """Return the state with all weights renamed under "weights/", as needed for measuring distances."""
     return procedure.rename_weights(state) if isinstance(procedure, HasOtherWeights) else state
 
 
@@ -122,7 +124,7 @@ def explain_version(procedure: Procedure, claim: Claim) -> str | None:
 
 
 def job_of(procedure: Procedure, nonce: str, every: int) -> Job:
-    """Return the job that a worker commits to, and that a verifier expects.
+    """Build the `Job` (settings, data root, steps, nonce) that a worker commits to, and that a verifier expects.
 
     Args:
         nonce: hexadecimal digits, see `Job`.
@@ -154,7 +156,7 @@ def job_of(procedure: Procedure, nonce: str, every: int) -> Job:
 
 
 def require_same_training(procedure: Procedure, job: Job) -> None:
-    """Refuse a proof of another training than the procedure's, whose replay would be meaningless.
+    """Raise if a proof's job differs from the procedure's, since replaying it would be meaningless.
 
     Raises:
         DataError: with the differences.

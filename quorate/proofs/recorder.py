@@ -46,7 +46,7 @@ class UnfinishedProof(Document):
 
 
 class Recording:
-    """The proof of one training, in a folder.
+    """Writes the proof of one training run to a folder, storing checkpoints in a background thread.
 
     Args:
         folder: a new folder, or that of an interrupted recording of the same training.
@@ -93,8 +93,8 @@ class Recording:
         """Add the next checkpoint; blocks only if the queue of unwritten ones is full.
 
         Args:
-            state: donated.
-            drawn: see `leaf_of`.
+            state: the checkpoint's state; the recording takes ownership, so it must not be modified afterwards.
+            drawn: digest of the random choices until the next checkpoint; see `checkpoint_leaf`.
         """
         self._raise_error()
         self._queue.put((self.done, state, drawn))
@@ -113,10 +113,12 @@ class Recording:
         self._raise_error()
 
     def _raise_error(self) -> None:
+        """Raise `DataError` if the background thread has failed to write a checkpoint."""
         if self._error is not None:
             raise DataError(f"a checkpoint could not be written into `{self.folder}`: {self._error}") from self._error
 
     def _write(self) -> None:
+        """Hash and store queued checkpoints until the recording is closed; runs in the background thread."""
         while (added := self._queue.get()) is not None:
             number, state, drawn = added
             try:
@@ -150,7 +152,7 @@ def sign_proof(folder: Path, signer: Signer) -> Claim:
 
 
 def signed_claim(job: Job, platform: Platform, leaves: list[bytes], signer: Signer, version: str = VERSION) -> Claim:
-    """Return the signed claim for a training with these leaves, which this version of Quorate has recorded."""
+    """Build and sign the claim for a training run with these leaves, recorded by Quorate `version`."""
     root, worker = Merkle(leaves).root.hex(), signer.public.hex()
     unsigned = Claim(job=job, platform=platform, root=root, worker=worker, signature="0" * 128, quorate=version)
     return unsigned.model_copy(update={"signature": signer.sign(unsigned.unsigned()).hex()})

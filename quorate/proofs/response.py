@@ -47,9 +47,9 @@ class Proof:
     """A complete proof, which the worker itself or the verifier has on disk.
 
     Args:
-        folder: of the proof.
+        folder: the proof's folder.
         procedure: the proven training, from which deleted checkpoints are recomputed.
-        claim: if it has been read already.
+        claim: the proof's claim, if it has been read already; None: read it from the folder.
 
     Raises:
         DataError: naming the file that is missing or damaged.
@@ -82,10 +82,10 @@ class Proof:
 
 
 class Response(Document):
-    """The index of a response; the checkpoints are files beside it.
+    """The index file of a response; the checkpoints are separate files in the same folder.
 
     Args:
-        format: its version.
+        format: version of the file format.
         claim: the claim's `id`.
         openings: the siblings on the path to the root, by the number of the checkpoint.
     """
@@ -104,7 +104,7 @@ def respond(proof: Proof, challenge: Challenge, out: Path) -> None:
     """
     job = proof.claim.job
     if challenge.claim != proof.claim.id:
-        raise DataError("the challenge is for another claim than that of this proof")
+        raise DataError("the challenge is for a different claim than this proof's")
     if not 0 <= min(challenge.parts) <= max(challenge.parts) < job.checkpoints - 1:
         raise DataError(f"the challenge requests segments that do not exist; there are {job.checkpoints - 1}")
     require_same_training(proof.procedure, job)
@@ -123,8 +123,8 @@ class ReceivedResponse:
     """A response that was received from a worker; its content is untrusted.
 
     Args:
-        folder: as `respond` writes it.
-        challenge: the challenge.
+        folder: the response's folder, as `respond` writes it.
+        challenge: the challenge that it answers.
         unsealer: decrypts the response if it is encrypted.
 
     Raises:
@@ -138,7 +138,7 @@ class ReceivedResponse:
             raise DataError(f"the response is encrypted, and {problem}", "--key CHALLENGE.key")
         self._index = read_document(folder / FILE, Response, 1 << 28)
         if self._index.claim != challenge.claim:
-            raise DataError(f"the response in `{folder}` is for another claim than the challenge")
+            raise DataError(f"the response in `{folder}` is for a different claim than the challenge")
 
     def opening(self, number: int) -> list[bytes]:
         """Return the siblings on the path from a checkpoint's leaf to the root.
@@ -170,6 +170,7 @@ class ReceivedResponse:
         return number == 0 or number - 1 in self._challenge.parts
 
     def _decrypted(self, path: Path, number: int, initial: State) -> dict[str, Tensor]:
+        """Read, decrypt and parse an encrypted checkpoint file."""
         assert self._unsealer is not None
         content = read_bounded(path, max_bytes(initial) + SEALED_BYTES, "checkpoint of this training")
         try:
@@ -180,7 +181,7 @@ class ReceivedResponse:
 
 
 def require_fitting(state: State, initial: State, name: str) -> None:
-    """Refuse a state that can't belong to the training with this initial state.
+    """Raise if a state's tensors or size are incompatible with the training run's initial state.
 
     Raises:
         DataError: naming the tensor.

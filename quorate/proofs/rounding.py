@@ -46,7 +46,7 @@ def is_rounded_copy(mine: State, other: State, error: float = _INITIAL_ERROR) ->
 def measure_excess(
     before: State, mine: State, after: State, replay: Callable[[State], State], steps: int, rand: Rand
 ) -> float:
-    """Return the distance between two ends of a segment, as a multiple of the largest that rounding explains.
+    """Return the distance between two results of a segment, as a multiple of the largest that rounding explains.
 
     Each tensor is compared on its own, so that one which is large, or sensitive to rounding, can't hide the forgery of
     another. Probes stop as soon as the result is at most 1.
@@ -70,7 +70,7 @@ def measure_excess(
 
 
 def divide(distance: float, length: float) -> float:
-    """Return a distance relative to a length: 0 if there is no distance, and infinite if it can't be compared."""
+    """Return distance / length: 0 if the distance is 0, and infinite if the length is 0 or not finite."""
     if not distance:
         return 0.0
     return distance / length if 0 < length < math.inf else math.inf
@@ -79,7 +79,7 @@ def divide(distance: float, length: float) -> float:
 def run_probes(
     before: State, mine: State, replay: Callable[[State], State], steps: int, rand: Rand
 ) -> Iterator[dict[str, float]]:
-    """Yield the Euclidean distance by which each probe moves each tensor; see `measure_excess` for the arguments."""
+    """Replay a segment from slightly perturbed weights, and yield how far each such probe moves each result tensor."""
     for pair in range(_PAIRS):
         for sign in (1, -1):
             start = {
@@ -100,7 +100,7 @@ def run_probes(
 
 
 def _perturb(tensor: Tensor, sign: int, steps: int, rand: Rand) -> Tensor:
-    """Return a tensor with other last bits; equal tensors, such as tied weights and replicas, stay equal."""
+    """Perturb a tensor's last bits at random; equal tensors, such as tied weights and replicas, stay equal."""
     if not tensor.is_floating_point():
         return tensor
     size = max(_PERTURBATION * math.sqrt(steps) * _EPSILON, _epsilon(tensor) / 2)
@@ -109,7 +109,7 @@ def _perturb(tensor: Tensor, sign: int, steps: int, rand: Rand) -> Tensor:
 
 
 def _floor(end: Tensor, start: Tensor | None, steps: int) -> float:
-    """Return the distance that needs no probe: from rounding a tensor and its update in each step."""
+    """Return the distance that is accepted without a probe: the error of rounding a tensor and its update each step."""
     if not end.is_floating_point():
         return 0.0
     change = _distance(end, start) if start is not None and start.shape == end.shape else _norm(end)

@@ -1,4 +1,4 @@
-"""The state of a training after a step: tensors by name, with their digest and the distance between two states.
+"""The training state after a step, as tensors by name, with its digest and the distance between two states.
 
 Names begin with "weights/" or "rest/": optimizer state, and everything else that the next step depends on.
 """
@@ -53,7 +53,7 @@ def norm(state: State, group: str) -> float:
 
 
 def size_of(state: State) -> int:
-    """Return the bytes of a state's tensors."""
+    """Return the total size of a state's tensors in bytes."""
     return sum(each.numel() * each.element_size() for each in state.values())
 
 

@@ -23,10 +23,10 @@ _FULL_EVERY = 8  # with delta compression, every eighth checkpoint is stored in 
 
 
 class CheckpointStore:
-    """Checkpoints, by their numbers from 0.
+    """A folder of a proof's checkpoints, numbered from 0.
 
     Args:
-        folder: of the files.
+        folder: the folder that holds the checkpoint files.
         disk_limit: bytes that all files may take; None: no limit. The first and the last checkpoint are always kept.
         compress: store most checkpoints as differences from others; see `quorate.proofs.deltas`.
     """
@@ -74,6 +74,9 @@ class CheckpointStore:
             self._thin_out(number, self._disk_limit)
 
     def _thin_out(self, last: int, disk_limit: int) -> None:
+        """Delete every second checkpoint repeatedly until the disk limit is met, keeping the last and any delta
+        bases.
+        """
         spacing = 1
         while self.bytes > disk_limit and spacing <= last:
             spacing *= 2
@@ -116,7 +119,7 @@ class CheckpointStore:
             raise DataError(f"`{path}` can't be read: {error.problem}") from error
 
     def before(self, number: int) -> int:
-        """Return the last stored checkpoint up to a number.
+        """Return the number of the latest stored checkpoint that is at most `number`.
 
         Raises:
             DataError: if there is none.

@@ -44,8 +44,8 @@ class Tolerance:
     """The largest accepted distance between a segment's end and the verifier's own, in another determinism class.
 
     Args:
-        weights: relative to the distance that the weights move in the segment.
-        rest: relative to the Euclidean norm of optimizer state and everything else.
+        weights: the limit for the weights, relative to the distance that they move in the segment.
+        rest: the limit for optimizer state and everything else, relative to its Euclidean norm.
     """
 
     weights: float
@@ -57,9 +57,10 @@ class SegmentResult:
     """The result of recomputing a segment.
 
     Args:
-        number: of the segment, from 0.
+        number: the segment's number, counted from 0.
         error: why the segment is invalid; None if it is valid.
-        distance: of the weights from the verifier's, relative to their movement in the segment; 0 for equal bits.
+        distance: distance of the weights from the verifier's, relative to their movement in the segment; 0 for equal
+            bits.
         unchanged: whether nothing but counters has changed in the segment.
         rest_distance: The distance of optimizer state and everything else, relative to its norm.
         exact: Whether the end has the verifier's bits, if the segment is valid.
@@ -84,7 +85,7 @@ class Verdict:
     Args:
         errors: why the claim itself, or the training as a whole, is invalid.
         segments: the recomputed segments.
-        cost: recomputed steps, as a share of the training.
+        cost: the recomputed steps, as a fraction of all training steps.
         exact: whether equal bits were required; false if a tolerance was applied.
         tolerance: The tolerance that was applied; None if equal bits were required.
         doubt: Why an honest worker could have all the errors that were found. The proof is then not accepted, but is
@@ -114,8 +115,8 @@ def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes |
 
     Args:
         procedure: the training that was agreed on.
-        nonce: that was drawn for the worker.
-        worker: its public key; None: any.
+        nonce: the nonce that was drawn for the worker.
+        worker: the expected worker's public key; None: accept any.
     """
     errors, job = [], claim.job
     if not is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature)):
@@ -127,7 +128,7 @@ def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes |
         errors.append("it has another nonce: it may be a replayed proof, or that of another worker")
     if (job.data, job.samples) != (expected.data, expected.samples):
         errors.append(
-            f"it has other training data: {job.samples} samples with the root {job.data[:16]}..., not"
+            f"it has different training data: {job.samples} samples with the root {job.data[:16]}..., not"
             f" {expected.data[:16]}..."
         )
     if job.steps != expected.steps:
@@ -152,11 +153,12 @@ def verify(
 
     Args:
         checkpoints: the worker's checkpoints.
-        segments: to recompute, drawn after the claim was made.
+        segments: numbers of the segments to recompute, drawn after the claim was made.
         procedure: the training that was agreed on.
         nonce, worker: see `claim_errors`.
         model: a safetensors file of the delivered model, to compare with the proven one; None: no comparison.
-        tolerance: for a machine of another determinism class than the worker's; see `calibrate`.
+        tolerance: the accepted distances, needed if this machine's determinism class differs from the worker's; see
+            `calibrate`.
         threads: number of torch's threads here; None: that of the worker.
         on_segment: called with the result of each segment.
 
@@ -177,10 +179,13 @@ def verify(
         tolerance = tolerance if differences or not alike else None
         doubt = explain_version(procedure, claim)
         if doubt is None and (claim.platform.device == "cpu") != (here.device == "cpu"):
-            doubt = "the CPU and GPUs draw other random numbers from one seed: verify on the worker's kind of device"
+            doubt = (
+                "the CPU and GPUs draw different random numbers from the same seed: verify on the worker's kind of"
+                " device"
+            )
         if doubt is None and tolerance is None and not alike:
             doubt = (
-                "this machine rounds otherwise than the worker's: measure the effect with `quorate proof calibrate`,"
+                "this machine rounds differently from the worker's: measure the effect with `quorate proof calibrate`,"
                 " and pass its result as --tolerance"
             )
         verifier = _Verifier(claim, checkpoints, procedure, tolerance, doubt)
@@ -195,7 +200,7 @@ def verify(
     steps = sum(job.step_of(number + 1) - job.step_of(number) for number in segments)
     standstill, beyond_rounding = _standstill(results, job), _check_outliers(results, job)
     doubts = [each.doubt for each in results if each.error is not None] + [doubt] * len(beyond_rounding)
-    doubts += ["a training that has converged changes nothing, either; verify it with `--all`"] * len(standstill)
+    doubts += ["training that has converged also changes nothing; verify it with `--all`"] * len(standstill)
     return replace(
         verdict,
         errors=standstill + beyond_rounding,
@@ -206,7 +211,7 @@ def verify(
 
 
 def _explain_other_job(claim: Claim, procedure: Procedure, nonce: str, errors: Sequence[str]) -> str | None:
-    """Return why an honest worker could have other data or a nonce, if that is the only error of its claim."""
+    """Return an innocent explanation if a claim's only error is its nonce or its data; None if there is none."""
     job = claim.job
     if len(errors) == 1 and job.nonce and not nonce:
         return "no nonce was given; pass the one that you have drawn for this worker as --nonce"
@@ -216,13 +221,14 @@ def _explain_other_job(claim: Claim, procedure: Procedure, nonce: str, errors: S
     here = current_determinism(procedure.device)
     if job.samples == expected.samples and not claim.determinism.rounds_alike(here):
         return (
-            "this machine rounds otherwise than the worker's, so that samples which are drawn or normalised when they"
-            " are loaded may have other bits: load them from one file on both machines"
+            "this machine rounds differently from the worker's, so samples that are generated or normalised on loading"
+            " may have different bits: load them from the same file on both machines"
         )
     return explain_version(procedure, claim)
 
 
 def _outliers(results: Sequence[SegmentResult]) -> tuple[SegmentResult, ...]:
+    """Return the valid segments that are farther from the verifier's result than rounding explains."""
     return tuple(each for each in results if each.error is None and each.excess > 1)
 
 
@@ -245,7 +251,7 @@ def _check_outliers(results: Sequence[SegmentResult], job: Job) -> tuple[str, ..
 
 
 def _standstill(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
-    """Return an error if segments are unchanged, unless all segments were recomputed.
+    """Return an error if the state does not change in some segments, unless all segments were recomputed.
 
     A single forged segment is enough to insert a model, and an optimizer state that never changes it again. All later
     segments are then valid, at no cost to the worker.
@@ -292,7 +298,7 @@ class _Verifier:
         return root is not None and root.hex() == self._claim.root
 
     def check_start(self) -> _Failure | None:
-        """Return the error of the initial weights, whose last bits differ between determinism classes."""
+        """Check that the committed initial weights follow from the seed, up to rounding if there is a tolerance."""
         try:
             if self._is_committed(0, self._initial):
                 return None
@@ -302,10 +308,10 @@ class _Verifier:
                     return None
         except QuorateError as error:
             return f"its initial weights can't be checked: {error.problem}", self._explain_error(error)
-        return "its initial weights, or the first samples, are not those of the seed", self._doubt
+        return "its initial weights, or the first samples, do not follow from the seed", self._doubt
 
     def _explain_error(self, error: Exception) -> str | None:
-        """Return why an honest worker's checkpoint could be missing, or stop the training."""
+        """Return an innocent explanation for a missing checkpoint or a failed replay; None if there is none."""
         if isinstance(error, NotRequested):
             return "a tolerance needs more checkpoints than were requested: `quorate proof challenge --ends`"
         if not isinstance(error, RunError):
@@ -329,7 +335,9 @@ class _Verifier:
         return SegmentResult(number, error, inf, doubt=doubt)
 
     def check_end(self, model: Path | None) -> _Failure | None:
-        """Return the error of the last checkpoint, or of the delivered model if it differs from it."""
+        """Check that the last checkpoint is the committed one and matches the delivered model; return the failure or
+        None.
+        """
         last = self._job.checkpoints - 1
         try:
             state = self._checkpoints.state(last, self._initial)
@@ -352,13 +360,13 @@ class _Verifier:
         return None
 
     def _is_proven_model(self, delivered: State, proven: State) -> bool:
-        """Return whether two models are equal; a mean of replicas or a frozen layer is computed on this machine."""
+        """Return whether the delivered model equals the proven one, up to rounding if there is a tolerance."""
         if digest_of_state(delivered) == digest_of_state(proven):
             return True
         return self._tolerance is not None and is_rounded_copy(proven, delivered, 1e-6)
 
     def recompute(self, number: int) -> SegmentResult:
-        """Recompute a segment, and compare its end."""
+        """Recompute a segment from its committed checkpoint, and compare the result with the worker's."""
         job, checkpoints = self._job, self._checkpoints
         first, last = job.step_of(number), job.step_of(number + 1)
         try:
@@ -369,7 +377,7 @@ class _Verifier:
             if self._is_committed(number + 1, mine):
                 return SegmentResult(number, None, unchanged=_unchanged(before, mine))
             if self._tolerance is None:
-                return SegmentResult(number, f"steps {first + 1} to {last} give other bits", inf, doubt=self._doubt)
+                return SegmentResult(number, f"steps {first + 1} to {last} give different bits", inf, doubt=self._doubt)
             after = checkpoints.state(number + 1, self._initial)
             if not self._is_committed(number + 1, after):
                 return self._reject_uncommitted(number, number + 1)
@@ -384,7 +392,7 @@ class _Verifier:
     def _compare(self, number: int, before: State, mine: State, after: State, tolerance: Tolerance) -> SegmentResult:
         """Compare the end of a segment with the verifier's own: by the tolerance, and by the effect of rounding."""
         if dtypes_and_shapes(after) != dtypes_and_shapes(mine):
-            return SegmentResult(number, "the state at its end has other tensors", inf, doubt=self._doubt)
+            return SegmentResult(number, "the state at its end has different tensors", inf, doubt=self._doubt)
         job, procedure = self._job, self._procedure
         first, last = job.step_of(number), job.step_of(number + 1)
         start, *ends = (group_weights(procedure, each) for each in (before, mine, after))
@@ -416,11 +424,11 @@ def _unchanged(before: State, after: State) -> bool:
 
 
 def relative_distances(before: State, mine: State, after: State) -> tuple[float, float]:
-    """Return the distances between two ends of a segment, of weights and of the rest, relative as in `Tolerance`.
+    """Return the distances between two results of a segment, for weights and other state, scaled as in `Tolerance`.
 
     Args:
         before: the state from which both started.
-        mine: the end that is the reference for lengths.
+        mine: the verifier's result, to which the distances are relative.
     """
     rest = {name: each for name, each in mine.items() if name.startswith(REST)}
     # Counters separately, because large counters of steps would hide the distances of all others.

@@ -44,7 +44,7 @@ def test_a_short_opening_proves_to_a_client_that_its_reply_was_used(count, data,
     assert opening.verify(accepted, 11.0) == "has the weight 10, not 11"
     assert "another digest" in opening.verify(accepted.model_copy(update={"digest": "0" * 64}), 10.0)
     assert "its numbers are" in opening.verify(accepted.model_copy(update={"numbers": {"samples": 9.0}}), 10.0)
-    assert opening.verify(accepted_reply(reply(client, round=1), NAMES), 10.0) == "is that of another client or round"
+    assert opening.verify(accepted_reply(reply(client, round=1), NAMES), 10.0) == "belongs to another client or round"
     heavier = opening.reply.model_copy(update={"weight": 11.0})
     assert opening.model_copy(update={"reply": heavier}).verify(accepted, 11.0) == "is not in the round's tree"
     assert round.opening(count, 1) is None

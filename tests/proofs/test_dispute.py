@@ -120,7 +120,7 @@ def test_a_dispute_blames_nobody_for_altered_leaves_or_for_other_rounding(tmp_pa
     train(tmp_path / "two", body=forged_from(5))
     mine = replace(current_determinism(), arithmetic="other")
     monkeypatch.setattr("quorate.proofs.verification.current_determinism", lambda device: mine)
-    with pytest.raises(DataError, match="may be honest: this machine rounds otherwise"):
+    with pytest.raises(DataError, match="may be honest: this machine rounds differently"):
         settle(*(Prover(tmp_path / name, loop()) for name in ("one", "two")), loop())
     (tmp_path / "two" / "leaves").write_bytes((tmp_path / "one" / "leaves").read_bytes())
     with pytest.raises(DataError, match="is not the proof that its worker has signed"):

@@ -49,7 +49,7 @@ def test_deleted_checkpoints_are_recomputed(proof, tmp_path):
 
 @pytest.mark.parametrize(
     ("change", "says"),
-    [({"claim": "0" * 64}, "for another claim"), ({"parts": [0, 99]}, "do not exist; there are 6")],
+    [({"claim": "0" * 64}, "for a different claim"), ({"parts": [0, 99]}, "do not exist; there are 6")],
 )
 def test_an_invalid_challenge_is_refused(change, says, proof, tmp_path):
     challenge = Challenge(**{"claim": proof.claim.id, "parts": [0], **change})

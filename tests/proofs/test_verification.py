@@ -95,7 +95,7 @@ def test_another_training_is_refused(really, rand):
     forged = Forged.of(trained(really(), seed() if rand is None else Rand(rand)), loop())
     verdict = checked(forged)
     assert not verdict.accepted
-    assert not verdict.errors or "are not those of the seed" in verdict.errors[0]
+    assert not verdict.errors or "do not follow from the seed" in verdict.errors[0]
 
 
 def test_a_forged_segment_is_detected_and_named():
@@ -103,14 +103,14 @@ def test_a_forged_segment_is_detected_and_named():
     states[3] = {name: each + 1e-6 if each.is_floating_point() else each for name, each in states[3].items()}
     verdict = checked(Forged.of(states, loop()))
     assert [segment.number for segment in verdict.segments if segment.error] == [2, 3]
-    assert verdict.segments[2].error == "steps 9 to 12 give other bits"
+    assert verdict.segments[2].error == "steps 9 to 12 give different bits"
 
 
 @pytest.mark.parametrize(
     ("agreed", "says"),
     [
         (lambda: loop(lambda parameters: sgd(parameters, lr=0.2)), "`groups` is"),
-        (lambda: loop(samples=other_data()), "it has other training data: 60 samples"),
+        (lambda: loop(samples=other_data()), "it has different training data: 60 samples"),
         (lambda: loop(steps=STEPS + 1), f"it has {STEPS} steps, not {STEPS + 1}"),
         (lambda: loop(settings={"loss": "mse"}), "`settings` is {}, not"),
     ],
@@ -271,7 +271,7 @@ def test_an_honest_worker_that_rounds_otherwise_is_accepted_but_not_bit_by_bit(m
     verdict = checked(honest, tolerance=TOLERANCE)
     assert (verdict.accepted, verdict.exact, verdict.outliers) == (True, False, ())
     assert 0 < max(each.distance for each in verdict.segments) < 1e-4
-    assert "rounds otherwise" in checked(honest).doubt
+    assert "rounds differently" in checked(honest).doubt
     assert "rounding alone" in checked(honest, tolerance=Tolerance(1e-12, 1e-12)).doubt
 
 
@@ -283,7 +283,7 @@ def test_a_tolerance_does_not_admit_other_initial_weights(monkeypatch):
     forged = Forged.of(trained(loop(initialize=initialize), seed()), loop())
     elsewhere(monkeypatch)
     verdict = checked(forged, tolerance=TOLERANCE)
-    assert ("are not those of the seed" in verdict.errors[0], verdict.doubt) == (True, None)
+    assert ("do not follow from the seed" in verdict.errors[0], verdict.doubt) == (True, None)
 
 
 @pytest.mark.integration
