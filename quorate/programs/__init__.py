@@ -1,4 +1,4 @@
-"""Programs: the distributed algorithms, each of which every worker runs.
+"""Programs: distributed training algorithms, each written as one function that every worker runs.
 
 Keys:
     epochs: in place of `steps`: passes over all training data.
@@ -53,16 +53,17 @@ class Plan:
         federated: it is the program of a federation's server, over `quorate.federated.Server`.
         exact: it compares results of workers bit by bit, so that a simulation must compute them one by one.
         needs_equal_machines: it takes workers whose results differ in the last bits for Byzantine ones.
-        hides_updates: whoever aggregates can read the sum of the updates only.
+        hides_updates: the aggregating party can read only the sum of the updates.
         summary: (label, text) lines for `quorate check`.
         divided: each rank has a part of the model, and returns it as a `quorate.core.layout.PartOfModel`.
         by_columns: each rank is a party with columns of its own, and keeps its layers of the model: it returns
             parameters (d,) that are NaN where another party's are.
-        fixed_size: each rank has a share of the training's state, so that a run can't continue with another number.
+        fixed_size: each rank has a shard of the training state, so a run can't be resumed with another number of ranks.
         frees_parts: ranks gather parts of the model and free them again, all the time, to save memory.
         replicated_data: each client of the federation has all training data, and so has the server.
         barrier: steps between two moments at which the state is complete, so that a checkpoint is possible.
-        evaluates_at_barriers: an evaluation costs messages, which change the result anywhere else.
+        evaluates_at_barriers: evaluation needs messages, so it happens only at barriers, where it can't change the
+            result.
         workload: what the ranks train, a file of `quorate.runs.workloads`; "": as `federated`, `divided` and
             `by_columns` say, by default a replicated model.
         plain_step: how the self-check simulates a step; None if the step is not meant to equal a plain loop's.
@@ -108,9 +109,10 @@ class Plan:
 
 
 def planned(plan: Callable[..., Plan]) -> Callable[[P], P]:
-    """Attach a function `(size, *, ...) -> Plan` to a program; it receives the program's own settings.
+    """Return a decorator that attaches a function `(size, *, ...) -> Plan` to a program.
 
-    It raises RecipeError if the program can't run on so many ranks with these settings.
+    The function receives the program's own settings. It raises `RecipeError` if the program can't run on that many
+    ranks with these settings.
     """
 
     def declare(program: P) -> P:
@@ -121,10 +123,11 @@ def planned(plan: Callable[..., Plan]) -> Callable[[P], P]:
 
 
 def ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
-    """Attach a coroutine to a program: what it returns if it ends after a step, from what the ranks have committed.
+    """Return a decorator that attaches a coroutine which builds a program's model from the state committed at a step.
 
-    Its arguments are (node, training, exchange, step, shared, own), and, after a `*`, some of the program's settings.
-    Learning curves show this model. A program that commits it as `parameters` or `centre` needs no such coroutine.
+    The result is the model that the program would return if it ended after that step; learning curves show it. The
+    coroutine's arguments are (node, training, exchange, step, shared, own) and, as keyword-only arguments, some of the
+    program's settings. A program that commits this model as `parameters` or `centre` needs no such coroutine.
     """
 
     def declare(program: P) -> P:
@@ -135,7 +138,7 @@ def ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
 
 
 def ending_of(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
-    """Return the coroutine function that `ending` has attached to a program; None if there is none."""
+    """Return the coroutine function attached to a program by `with_ending`, with its settings bound; None if absent."""
     function, settings = _with_settings(program)
     found = getattr(function, "ending", None)
     if found is None:
@@ -146,9 +149,9 @@ def ending_of(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
 
 
 def for_models(check: Callable[..., object]) -> Callable[[P], P]:
-    """Attach a function `(training, *, ...)` to a program, which refuses models that it can't train.
+    """Return a decorator that attaches a function `(training, *, ...)` which validates the model for a program.
 
-    It receives the program's own settings, and raises RecipeError.
+    The function receives the program's own settings, and raises `RecipeError` if the program can't train the model.
     """
 
     def declare(program: P) -> P:
@@ -159,14 +162,14 @@ def for_models(check: Callable[..., object]) -> Callable[[P], P]:
 
 
 def require_trainable(program: Any, training: Any) -> None:
-    """Refuse a model that a program can't train, before the run begins.
+    """Run a program's model check, if it has one, to reject an unsuitable model before the run begins.
 
     Args:
-        program: with its settings filled in.
+        program: the program, with its settings bound.
         training: the prepared task.
 
     Raises:
-        RecipeError: with the message of the run.
+        RecipeError: the same error that the run would raise.
     """
     function, settings = _with_settings(program)
     check = getattr(function, "check_model", None)
@@ -175,7 +178,7 @@ def require_trainable(program: Any, training: Any) -> None:
 
 
 def _with_settings(program: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the function of a program, and the settings that are filled in."""
+    """Unwrap a program's nested `partial`s into the plain function and the settings bound to it."""
     settings: dict[str, Any] = {}
     while isinstance(program, partial):
         settings = dict(program.keywords) | settings
@@ -184,7 +187,7 @@ def _with_settings(program: Any) -> tuple[Any, dict[str, Any]]:
 
 
 def plan_of(program: Any, size: int, **more: Any) -> Plan:
-    """Return the plan of a program whose settings are filled in; by default all ranks train.
+    """Return the `Plan` of a program with bound settings for `size` ranks; by default all ranks train.
 
     Args:
         more: further arguments of the plan, e.g. the `exchange`.

@@ -1,4 +1,4 @@
-"""Activations and their derivatives between the parties of split learning: encoded, and with noise."""
+"""Sending activations and their derivatives between the parties of split learning, with codecs and noise."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FORWARD, BACKWARD = 1 / 3, 2 / 3
 
 
 def require_activations_only(program: str, optimizer: Optimizer, exchange: Exchange | None) -> None:
-    """Refuse settings for updates of whole models, which split learning does not send.
+    """Raise for settings that apply to whole-model updates, which split learning does not send.
 
     Raises:
         RecipeError: naming the setting.
@@ -39,20 +39,22 @@ def require_activations_only(program: str, optimizer: Optimizer, exchange: Excha
         require_single_message(program.replace("_", " "), exchange, "synchronous_sgd")
         if exchange.codec.init(torch.zeros(16)):
             raise RecipeError(
-                f"{exchange.codec} adds what it left out of one batch to the next, whose activations are those of other"
-                " samples",
+                f"{exchange.codec} carries the compression error of one batch over to the next, whose activations"
+                " belong to other samples",
                 "leave out `error_feedback`",
             )
         if exchange.aggregator is not mean or exchange.adversary is not None:
             what = "an attack on updates" if exchange.adversary else f"the aggregator `{name_of(exchange.aggregator)}`"
-            raise RecipeError(f"{what} has no updates in `{program}`", "leave out [aggregator] and [attack]")
+            raise RecipeError(
+                f"{what} can't be used with `{program}`, which sends no updates", "leave out [aggregator] and [attack]"
+            )
 
 
 class ActivationChannel:
     """Sends activations and their derivatives, encoded by a recipe's codec.
 
     Args:
-        codec: without a state, since each batch has other samples.
+        codec: a stateless codec, since each batch has different samples.
         rand: the run's random stream.
         on_coding: see `Exchange`.
     """
@@ -64,14 +66,14 @@ class ActivationChannel:
         return StepContext(step, rank, self._node.size, self._rand.fold("activations", tag))
 
     def send(self, dst: int, tensor: Tensor, step: int, tag: int) -> Awaitable[None]:
-        """Send a tensor of any shape, which is only read."""
+        """Encode and send a tensor of any shape to rank `dst`; the tensor is not modified."""
         flat = tensor.reshape(-1)
         given = flat if isinstance(self._exchange.codec, Identity) else flat.clone()
         message, _ = self._exchange.encode(given, {}, self._context(step, self._node.rank, tag))
         return self._node.send(dst, message, tag)
 
     async def receive(self, src: int, like: Tensor, step: int, tag: int) -> Tensor:
-        """Return the next tensor of a shape and dtype, to be read only."""
+        """Receive and decode the next tensor from rank `src`, with the shape and dtype of `like`; do not modify it."""
         flat = like.reshape(-1)
         _, message = await self._node.recv(src, self._exchange.emits(flat), tag)
         return self._exchange.decode(message, flat, self._context(step, src, tag)).reshape(like.shape)
@@ -81,7 +83,7 @@ def with_noise(activations: Tensor, deviation: float, secret: Rand) -> Tensor:
     """Return activations with Gaussian noise.
 
     Args:
-        deviation: its standard deviation; 0 for none.
+        deviation: standard deviation of the noise; 0 for none.
         secret: a stream that is used for these activations only, and that their receiver can't predict.
     """
     if not deviation:

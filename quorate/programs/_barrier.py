@@ -11,7 +11,7 @@ from pydantic import Field
 from quorate.core.node import Departed, Node
 
 HOST = 0
-"""The rank that serves barriers, and holds a center variable."""
+"""The rank that coordinates barriers, and holds the center variable if there is one."""
 ARRIVE, RELEASE = 11, 12  # tags
 
 Barrier = Annotated[int, Field(ge=1)]
@@ -36,7 +36,7 @@ def clock_tensor(clock: int) -> torch.Tensor:
 
 
 async def serve_barriers(node: Node, workers: Iterable[int], start: int, steps: int) -> None:
-    """Release the workers from each barrier once all that have not failed are there.
+    """Coordinate the barriers: release the workers from each one once all surviving workers have arrived.
 
     Runs in the background of rank 0, which trains as well.
 

@@ -1,6 +1,6 @@
-"""The center variable of asynchronous algorithms: rank 0 holds it and updates it with one worker at a time.
+"""The center variable of asynchronous algorithms: rank 0 holds it and applies one worker's update at a time.
 
-What workers send is encoded; what they receive is not.
+Workers' updates are encoded; the replies to them are not.
 """
 
 from __future__ import annotations
@@ -87,6 +87,7 @@ async def exchange_with_center(
 
 
 async def _all_sent(messages: list[Any]) -> None:
+    """Wait for pending sends to complete, ignoring receivers that have departed."""
     for message in messages:
         try:
             await message

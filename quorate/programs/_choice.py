@@ -1,4 +1,6 @@
-"""Decides how `auto` continues after a check: the fastest way within the limits that protect the result."""
+"""Decides how `auto` continues after a check: with the fastest strategy within the limits that protect model
+quality.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +42,10 @@ _LOOP_STEPS = 1000  # steps that a user's own loop is assumed to have left, when
 
 @dataclass(frozen=True)
 class Choice:
-    """The state of `auto` that is equal on all workers.
+    """The state of the `auto` program that is equal on all workers: its current strategy, limits and timings.
 
     Args:
-        timings: None before the first measurement.
+        timings: the measured speeds of machines and links; None before the first measurement.
         speeds_due: the step after which the speeds are checked.
     """
 
@@ -53,13 +55,13 @@ class Choice:
     speeds_due: int = 0
 
     def state(self) -> Tree:
-        """Return what is committed."""
+        """Return the choice as a tree of tensors, to be committed."""
         timings = {} if self.timings is None else self.timings.state()
         return {**self.way.state(), **timings, "limits": self.limits.state(), "due": torch.tensor(self.speeds_due)}
 
     @classmethod
     def of(cls, state: Tree, done: int, size: int, mixed: bool) -> Self:
-        """Return the committed choice, or the one before the first step.
+        """Restore the choice from committed state, or return the initial choice if there is none that applies.
 
         Args:
             done: number of steps done.
@@ -83,6 +85,7 @@ class Choice:
 
 
 def _needed_boost(timings: Timings | None) -> float:
+    """Return the learning rate factor that local steps need, given the workers' relative speeds; 1 before timing."""
     if timings is None:
         return 1.0
     rates = [timings.rates[rank] or 1.0 for rank in timings.members]
@@ -91,14 +94,14 @@ def _needed_boost(timings: Timings | None) -> float:
 
 @dataclass(frozen=True)
 class Chooser:
-    """Makes the checks of a run; all workers call `check` together, and get the same result.
+    """Runs the periodic checks of `auto`; all workers call `check` together, and get the same result.
 
     Args:
         exchange: the recipe's exchange.
         total: samples of a step, of all workers together.
         steps: number of steps of the run.
         boosts: whether local steps get a larger learning rate.
-        overlaps: whether local steps may continue while an average travels.
+        overlaps: whether local steps may continue while an average is being exchanged.
     """
 
     node: HandoverNode
@@ -110,7 +113,7 @@ class Chooser:
     overlaps: bool
 
     async def check(self, before: Choice) -> Choice:
-        """Measure what is due after a synchronisation, and return how to continue."""
+        """Take the drift and speed measurements that are due after a synchronisation, and choose the next strategy."""
         node, done, timings, way = self.node, self.node.done, before.timings, before.way
         if self.training.in_loop and not done:
             return replace(before, way=Way(until=_TIMED))  # whose steps tell how long the loop computes
@@ -163,11 +166,13 @@ class Chooser:
 
     @property
     def _may_leave_out(self) -> bool:
-        """Whether some workers may train for all: they can read all data, and are trusted."""
+        """Whether workers may be left out of training: all workers can read all data, and are trusted."""
         return self.training.any_data and self.exchange.aggregator is mean and self.exchange.adversary is None
 
     def _longest(self, timings: Timings) -> int:
-        """Return the longest period that suits the length of the run; a user's own loop may end at any time."""
+        """Return the longest synchronisation period that suits the run's length; a user's own loop may end at any
+        time.
+        """
         done = self.node.done
         steps = max(2 * done, _FEWEST) if self.training.in_loop else self.steps
         return min(longest_period(steps, len(timings.members)), max(1, self.steps - done))
@@ -176,7 +181,7 @@ class Chooser:
         return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps)
 
     def _hoped_cost(self, timings: Timings, limits: Limits) -> float:
-        """Return the cost of the best way that later checks may allow."""
+        """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""
         forecaster = self._forecaster(timings)
         return forecaster.options.cost(forecaster.best(*limits.hoped_for(self._longest(timings))))
 
@@ -204,7 +209,7 @@ class Chooser:
         return fewer if _MARGIN * self._hoped_cost(fewer, limits) < cost else timings
 
     async def _speeds_of_loop(self) -> Timings:
-        """Return the speeds in the last steps of a user's own loop."""
+        """Gather the workers' speeds, in samples per second, from the latest steps of a user's own loop."""
         node = self.node
         load, own = branch(node.shared, LOAD), branch(node.own, LOAD)
         sizes = divided(self.total, leaf(load, "rates").tolist() if load else [1.0] * node.size)
@@ -214,7 +219,7 @@ class Chooser:
         return Timings(rates, self.total / max(rates))
 
     async def _choose(self, timings: Timings, limits: Limits) -> tuple[Way, Timings]:
-        """Return the best way within the limits, with the reason why it is no faster one, and the new timings."""
+        """Return the best strategy within the limits, noting why no faster one is allowed, and the updated timings."""
         forecaster, longest, done = self._forecaster(timings), self._longest(timings), self.node.done
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
         left = _LOOP_STEPS if self.training.in_loop else self.steps - done

@@ -1,4 +1,4 @@
-"""An average of parameters that travels while workers go on: they apply it some steps later, and keep their progress.
+"""Parameter averaging that overlaps with training: workers apply the average some steps later, keeping their progress.
 
 Source: Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and communication decoupled
 stochastic gradient descent", IJCAI 2019, algorithm 1.
@@ -21,7 +21,7 @@ from quorate.training.training import Training
 
 
 def require_steps(overlap: int) -> None:
-    """Refuse an overlap that is no number of steps.
+    """Validate that `overlap` is not negative.
 
     Raises:
         RecipeError: if it is negative.
@@ -31,17 +31,17 @@ def require_steps(overlap: int) -> None:
 
 
 def state_of(initial: Tensor, overlap: int) -> Mapping[str, Tensor | Tree]:
-    """Return the state before the first step, which is equal on all workers."""
+    """Return the initial shared state of a `DelayedAverage`, which is equal on all workers."""
     return {"average": initial, "coming": {}} if overlap else {"average": initial}
 
 
 class DelayedAverage:
-    """One worker's view of the average.
+    """One worker's side of a parameter average that is exchanged in the background and applied later.
 
     Args:
         overlap: local steps between a synchronisation and its result.
-        shared: the program's state that is equal on all workers, with that of `state_of`.
-        own: its state of this worker.
+        shared: the program's state that is equal on all workers, including that of `initial_average_state`.
+        own: the program's state for this worker.
     """
 
     def __init__(
@@ -55,32 +55,33 @@ class DelayedAverage:
         self._started = int(leaf(saved, "step")) if saved else 0
         self._change: Tensor | None = leaf(saved, "change") if saved else None
         self._sent: Tensor | None = leaf(own, "sent") if saved else None
-        """This worker's parameters when the average was started that is on its way."""
+        """This worker's parameters at the start of the pending average."""
 
     def start(self, parameters: Tensor, done: int, weights: Weights) -> None:
-        """Start to average the workers' parameters (d,), with no other average on its way."""
+        """Start averaging the workers' parameters (d,) in the background; no other average may be pending."""
         context = StepContext(done - 1, self._node.rank, self._node.size, self._training.rand)
         change = parameters - self._average
         self._sent, self._started = parameters.clone() if self._overlap else None, done
         self._result = self._node.spawn(self._exchange(self._node, change, self._codec_state, context, weights))
 
     async def parameters_after(self, parameters: Tensor, done: int, now: bool) -> Tensor:
-        """Return this worker's parameters (d,) after a step, with the average in them if it is due.
+        """Return this worker's parameters (d,) after a step, with the pending average applied if it is due.
 
         Args:
-            now: it is due, whatever the overlap.
+            now: whether to apply a pending average at once, regardless of the overlap.
         """
         travels = self._result is not None or self._change is not None
         due = travels and (now or done >= self._started + self._overlap)
         return await self._applied(parameters, done) if due else parameters
 
     async def received(self) -> None:
-        """Wait for an average that is on its way: then no collective is in progress."""
+        """Wait for a pending average to arrive, so that no collective is in progress afterwards."""
         if self._result is not None:
             self._change, self._codec_state = await self._result
             self._result = None
 
     async def _applied(self, parameters: Tensor, done: int) -> Tensor:
+        """Wait for the pending average, and return it plus the worker's local progress since it was started."""
         await self.received()
         assert self._change is not None
         self._average = await self._node.compute(Tensor.add_, self._average, self._change, donate=True)
@@ -96,7 +97,9 @@ class DelayedAverage:
         return after
 
     def shared_state(self) -> Mapping[str, Tensor | Tree]:
-        """Return the state that is equal on all workers, to be committed; in a checkpoint, after `received`."""
+        """Return the state that is equal on all workers, to be committed; for a checkpoint, first
+        `wait_for_average`.
+        """
         if not self._overlap:
             return {"average": self._average}
         coming = {} if self._change is None else {"step": torch.tensor(self._started), "change": self._change}

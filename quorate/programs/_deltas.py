@@ -30,7 +30,7 @@ _LARGE = 1 << 20  # entries of an update whose length is not known yet
 
 @dataclass(frozen=True)
 class DeltaCodec:
-    """Encodes differences, and keeps the public copy in its state, as `public`.
+    """A codec wrapper that encodes parameter differences, and keeps the receivers' copy in its state as `public`.
 
     The caller subtracts `public` from the parameters before it encodes them.
     """
@@ -85,7 +85,7 @@ def lossless(codec: Codec, d: int = _LARGE) -> bool:
 
 
 def with_delta_encoding(program: str, exchange: Exchange) -> Exchange:
-    """Return the exchange of a program whose workers send differences to their last message.
+    """Return a copy of the exchange whose codec sends differences from each worker's last message.
 
     Raises:
         RecipeError: if the recipe's codec does not allow it.
@@ -118,10 +118,10 @@ def with_delta_encoding(program: str, exchange: Exchange) -> Exchange:
 
 
 def require_single_message(program: str, exchange: Exchange, instead: str) -> None:
-    """Refuse codecs that can't encode an update as one message to one peer.
+    """Raise if the codec can't encode an update as one message to one peer.
 
     Args:
-        instead: a program that supports them.
+        instead: name of a program that supports such codecs, for the hint.
 
     Raises:
         RecipeError: naming the codec.

@@ -1,4 +1,4 @@
-"""Measures how far the workers of `auto` drift apart and how much compression holds back, and limits both.
+"""Measures and limits how far the workers of `auto` drift apart, and how much gradient compression withholds.
 
 Each worker keeps short random projections (sketches) of its gradients, which preserve norms and inner products in
 expectation. One small all-reduce of them gives three numbers:
@@ -48,11 +48,11 @@ _BOOST = 1.42  # factor by which the learning rate of local steps may rise from 
 
 @dataclass(frozen=True)
 class Drift:
-    """What has been measured since the last check; see the module's description.
+    """The drift metrics measured since the last check; see the module's docstring.
 
     Args:
-        systematic: the share of the drift that sampling noise does not explain; None after too few periods.
-        growth: the growth of the gradients by local steps; 1 without local steps.
+        systematic: the fraction of the drift that sampling noise does not explain; None after too few periods.
+        growth: the factor by which local steps increase the squared gradient norm; 1 without local steps.
         lag: the number of steps whose gradients compression holds back.
     """
 
@@ -72,10 +72,10 @@ class Drift:
 
 
 class DriftMonitor:
-    """One worker's sketches.
+    """Keeps one worker's gradient sketches, from which the workers' `Drift` is measured.
 
     Args:
-        like: parameters (d,).
+        like: a template of the parameters (d,).
         buffers: number of their last entries that are running statistics.
         state: the result of `state`; {} at the start.
     """
@@ -125,23 +125,23 @@ class DriftMonitor:
         self._held_back = self._held_back + weight * (self._sums[-2] - self._sketch(aggregate))
 
     def compare_with_average(self, gradient: Tensor) -> None:
-        """Take the growth from the gradient (d,) of the last batch at the average parameters.
+        """Record the last batch's gradient (d,) at the averaged parameters, to measure gradient growth.
 
-        With overlap, workers compute no other gradient there.
+        This is needed with overlap, where workers compute no other gradient at the average.
         """
         last = self._norms[0]
         self._norms = torch.stack([last, last, self._sketch(gradient).square().sum()])
 
     def forget_residual(self) -> None:
-        """Note that the codec begins anew."""
+        """Reset the sketch of the compression residual, because the codec's state is reset."""
         self._held_back = torch.zeros_like(self._held_back)
 
     async def measure(self, node: Node, weight: float, seconds: float) -> tuple[Drift, float]:
-        """Combine the sketches of all workers in one all-reduce, and begin new ones.
+        """Measure the drift by combining all workers' sketches in one all-reduce, and reset the sketches.
 
         Args:
             weight: this worker's weight in averages; 0 if it has not trained.
-            seconds: the mean time of its steps.
+            seconds: this worker's mean step time.
 
         Returns:
             The drift, and the weighted mean of the seconds, both equal on all workers.
@@ -171,17 +171,17 @@ def _products(sums: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class Limits:
-    """What `auto` may do without harming the result.
+    """The limits on period, compression and learning rate boost within which `auto` does not harm model quality.
 
     Args:
-        period: the longest period.
+        period: the longest allowed synchronisation period, in steps.
         compression: how many of the codecs of `LOW_RANK` are allowed.
         boost: the largest factor of an adaptive optimizer's learning rate in local steps.
         period_reason: why the period may not be longer, and `period_evidence` the value that was measured.
         lag: the lag of the last codec that was given up; 0 if there is none.
         growth: the growth of the gradients at the last check; 1 if the period was shortened for it.
         period_hold: the step before which the period does not grow, after it has been too long.
-        compression_hold: the same for compression.
+        compression_hold: the step before which compression does not increase, after it has been too strong.
     """
 
     period: int = 1
@@ -195,33 +195,35 @@ class Limits:
     compression_hold: int = 0
 
     def state(self) -> Tensor:
-        """Return what is committed."""
+        """Return the limits as a float64 tensor, to be committed."""
         return torch.tensor(astuple(self), dtype=torch.float64)
 
     @classmethod
     def of(cls, state: Tensor) -> Self:
-        """Return the limits that were committed."""
+        """Restore the limits from the tensor that `state` returned."""
         period, compression, boost, reason, evidence, lag, growth, *holds = state.tolist()
         return cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, holds))
 
     def reason(self, faster: Way) -> tuple[int, float]:
-        """Return why a faster way is not allowed, and the value that was measured."""
+        """Return the reason code for why a faster strategy is not allowed, and the measured value behind it."""
         if faster.period > self.period:
             return self.period_reason, self.period_evidence
         return (COMPRESSION_ERROR, self.lag) if self.lag else (CAUTION, 0.0)
 
     def hoped_for(self, longest: int) -> tuple[int, int]:
-        """Return the period and the compression that later checks may allow, as nothing speaks against them yet."""
+        """Return the longest period and strongest compression that later checks may allow, given the evidence so
+        far.
+        """
         period = longest if self.period_reason == CAUTION else min(longest, self.period)
         return period, self.compression if self.lag else max(_FIRST_COMPRESSION, self.compression)
 
     def at_most(self, other: Limits) -> Limits:
-        """Return these limits where they are stricter than others, and otherwise the others."""
+        """Return the stricter of these and the other limits for each of period, compression and boost."""
         period, compression = min(self.period, other.period), min(self.compression, other.compression)
         return replace(self, period=period, compression=compression, boost=min(self.boost, other.boost))
 
     def after(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
-        """Return the limits that follow from the drift that a way has had.
+        """Return new limits, tightened or relaxed according to the drift measured under a strategy.
 
         Args:
             done: number of steps done.
@@ -233,6 +235,7 @@ class Limits:
         return limits._with_period(drift, way, done, mixed)._with_compression(drift, way, done)
 
     def _with_period(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
+        """Return limits whose period and boost are adapted to the measured gradient growth and systematic drift."""
         share = 0.0 if mixed else drift.systematic
         if way.period > 1 and drift.is_unstable and (share is None or share <= _MAX_SYSTEMATIC * (1 - share)):
             shorter, boost = _longest(way.period / 2), max(1.0, self.boost / _BOOST)
@@ -258,6 +261,7 @@ class Limits:
         return replace(limits, boost=boost, period_reason=CAUTION, period_evidence=0.0)
 
     def _with_compression(self, drift: Drift, way: Way, done: int) -> Limits:
+        """Return limits whose compression level is adapted to the measured compression lag."""
         used = LOW_RANK.index(way.codec) + 1 if way.codec in LOW_RANK else 0
         if used and drift.lag > _MAX_LAG:
             return replace(self, compression=used - 1, lag=drift.lag, compression_hold=3 * done)
@@ -269,12 +273,12 @@ class Limits:
 
 
 def _longest(most: float) -> int:
-    """Return the longest period that does not exceed a number of steps."""
+    """Return the longest period in `PERIODS` that does not exceed `most` steps; at least 1."""
     return max(each for each in PERIODS if each <= max(1.0, most))
 
 
 def longest_period(steps: int, workers: int) -> int:
-    """Return the longest period with which a training keeps the convergence rate of synchronous SGD.
+    """Return the longest period with which local SGD keeps the convergence rate of synchronous SGD.
 
     It is of the order of sqrt(steps / workers): Stich, "Local SGD converges fast and communicates little", ICLR 2019,
     corollary 2.3.
@@ -283,7 +287,7 @@ def longest_period(steps: int, workers: int) -> int:
 
 
 def needed_boost(weights: Sequence[float]) -> float:
-    """Return the factor of the learning rate with which local steps of an adaptive optimizer keep up with shared ones.
+    """Return the learning rate factor with which an adaptive optimizer's local steps keep up with synchronous ones.
 
     The optimizer divides by the size of the gradient, most of which is noise. A worker with the share w of the samples
     thus takes steps that are sqrt(w) times as long, and they count with the weight w.

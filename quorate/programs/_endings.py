@@ -1,4 +1,4 @@
-"""What programs return if they end after a step, from what their workers have committed; see `ending`."""
+"""Build the model that a program would return after a step, from its workers' committed state; see `with_ending`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.training.training import Training
 async def mean_of_replicas(
     node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree
 ) -> Tensor:
-    """Return the mean (d,) of what all workers hold as `parameters`."""
+    """Return the mean (d,) of all workers' committed `parameters`."""
     return training.with_frozen(await node.all_reduce(leaf(own, "parameters") / node.size), step - 1)
 
 
@@ -32,9 +32,9 @@ async def ended(
     shared: Tree,
     own: Tree,
 ) -> Any:
-    """Return what a program would return after a step, and leave its state alone, which real workers train on with.
+    """Return the model that a program would return if it ended after a step, without modifying the workers' state.
 
-    Workers that hold the same `parameters` have just averaged them: only digests are exchanged then.
+    If all workers hold the same `parameters`, as just after averaging, only digests are exchanged.
     """
     if "parameters" in own:
         held = leaf(own, "parameters")

@@ -27,11 +27,11 @@ _MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffe
 
 
 class GroupTraining:
-    """A training whose samples some of the workers divide among themselves; a "full" batch is that of one step.
+    """A view of `Training` in which only some workers train and split each step's samples; "full" means one step's.
 
     Args:
         members: the ranks of the workers that train.
-        total: samples of a step.
+        total: number of samples per step.
     """
 
     def __init__(self, training: Training, members: Sequence[int], total: int) -> None:
@@ -48,12 +48,12 @@ class GroupTraining:
 
 
 class OwnDataTraining:
-    """A training whose workers keep their own data, so that load balancing leaves each at least half of its batch.
+    """A view of `Training` for workers with their own data: load balancing leaves each at least half of its batch.
 
     A slow worker's gradient has its full weight however few samples it has, and so has its noise.
 
     Args:
-        batch: samples of a step for each worker, in the mean.
+        batch: the mean number of samples per worker and step.
     """
 
     def __init__(self, training: Training, batch: int) -> None:
@@ -64,7 +64,7 @@ class OwnDataTraining:
 
 
 class HandoverNode:
-    """A worker's node, on which one program continues with the state that another one has committed.
+    """A wrapper of a worker's node that carries committed state from one program to the next.
 
     It also shows the program's gradients to a `DriftMonitor`. To the program, it is the node of the workers that train.
 
@@ -113,7 +113,7 @@ class HandoverNode:
         return 1 / len(members) if weights is None else weights[members.index(rank)]
 
     def begin(self, way: Way, choice: Tree) -> None:
-        """Begin to train in a way.
+        """Start training with a strategy, and select the group of workers that take part in it.
 
         Args:
             choice: the state of `auto` itself, which is committed with each step.
@@ -127,11 +127,11 @@ class HandoverNode:
         return (self._before + self.worker.now() - self._began) / max(1.0, self._steps)
 
     def reset_timer(self) -> None:
-        """Begin to time steps anew."""
+        """Restart the measurement of the mean step time."""
         self._steps, self._before, self._began = 0.0, 0.0, self.worker.now()
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
-        """Compute like the worker's node, and record gradients and their compressed mean."""
+        """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
             return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
@@ -139,13 +139,14 @@ class HandoverNode:
         return self.worker.compute(function, *args, samples=samples, donate=donate)
 
     async def _record_gradient(self, computed: Awaitable[tuple[float, Tensor]], batch: Batch) -> tuple[float, Tensor]:
+        """Await a loss and gradient, record the gradient in the drift monitor, and return both."""
         loss, gradient = await computed
         self.monitor.add_gradient(gradient, self.done, self._way.period)
         self._last_batch = batch
         return loss, gradient
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
-        """Return the state that is there, and the given one where there is none."""
+        """Return (steps done, shared, own) from the carried-over state, using the given values for missing entries."""
         held = {**self.shared, **self.own}
         found = []
         for given, before in ((shared, self.shared), (own, self.own)):
@@ -156,7 +157,7 @@ class HandoverNode:
     def commit(
         self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
     ) -> None:
-        """Commit a step; parameters and the optimizer's state are each worker's own, whatever the way."""
+        """Commit a step, storing parameters and optimizer state as the worker's own under every strategy."""
         moved = {name: shared[name] for name in ("parameters", "optimizer") if name in shared}
         self.done, self._steps, self._loss = step, self._steps + 1, loss
         self.shared = {name: each for name, each in shared.items() if name not in moved}
@@ -176,6 +177,7 @@ class HandoverNode:
         return not self._way.uses_all and self.worker.should_checkpoint(self.done)
 
     def _record(self) -> None:
+        """Commit the current step to the underlying node, adding the choice, timing and drift state of `auto`."""
         timed = torch.tensor([self._steps, self._before + self.worker.now() - self._began], dtype=torch.float64)
         own: Tree = {**self.own, CHOICE: {"timed": timed, "drift": self.monitor.state()}}
         gain = {"speedup": self._way.gain} if self._way.gain else None
@@ -185,14 +187,18 @@ class HandoverNode:
         self.worker.commit(self.done, self._loss, {**shared, CHOICE: self._choice}, own, gain)
 
     def _tick_sender(self) -> int | None:
-        """Return the rank that tells rank 0, whose times are recorded, of each step; None if rank 0 trains."""
+        """Return the rank that notifies an idle rank 0 of each step, so that it can record times; None if not
+        needed.
+        """
         way = self._way
         if way.alone == 0 or (way.alone < 0 and 0 not in way.left_out) or not self.worker.supports_point_to_point:
             return None
         return way.members(self.worker.size)[0]
 
     async def run(self, program: Callable[[], Awaitable[object]], until: int) -> None:
-        """Train by a program, or wait for those who do, up to a step or to a checkpoint that needs all workers."""
+        """Run a program, or wait if this worker is left out, until step `until` or a checkpoint that needs all
+        workers.
+        """
         self._last_batch = None
         is_member = self.worker.rank in self._way.members(self.worker.size)
         try:
@@ -202,7 +208,9 @@ class HandoverNode:
         await self._finish_ticks()
 
     async def _finish_step(self) -> None:
-        """Do what a step needs before it is recorded, and what `commit` can't wait for."""
+        """Do the asynchronous work that `commit` can't await (drift comparison, state sharing), then commit the
+        step.
+        """
         if self._needs_comparison() and (batch := self._last_batch) is not None:
             _, gradient = await self.worker.compute(self._training.gradient, self.parameters, batch, samples=batch.size)
             self.monitor.compare_with_average(gradient)
@@ -217,11 +225,12 @@ class HandoverNode:
         self._record()
 
     async def _finish_ticks(self) -> None:
+        """Wait until all step notifications to rank 0 have been sent."""
         while self._ticks:
             await self._ticks.pop()
 
     async def _wait(self, until: int) -> None:
-        """Commit the steps that others compute."""
+        """Commit each step up to `until` without training, while other workers compute it."""
         sender = self._tick_sender()
         for step in range(self.done + 1, until + 1):
             if self.worker.rank == 0 and sender is not None:
@@ -229,7 +238,7 @@ class HandoverNode:
             self.commit(step, nan, {}, {"parameters": self.parameters, "optimizer": branch(self.own, "optimizer")})
 
     async def train_alone(self, learning_rate: LearningRate, until: int) -> None:
-        """Compute all samples of each step on this worker."""
+        """Train up to step `until` on this worker alone, computing all samples of each step."""
         node, training, total = self.worker, self._training, self._total
         update = self._optimizer.update(training.layout)
         parameters, state = self.parameters, branch(self.own, "optimizer")
@@ -244,7 +253,7 @@ class HandoverNode:
                 await self._ticks.pop(0)
 
     async def change_to(self, way: Way) -> None:
-        """Give the workers the state with which another way begins, after a synchronisation."""
+        """Prepare the workers' parameters, optimizer and codec state for a new strategy, after a synchronisation."""
         before, size = self._way, self.worker.size
         if self.done and not before.uses_all and not set(way.members(size)) <= set(before.members(size)):
             await self._share_state()
@@ -253,7 +262,9 @@ class HandoverNode:
         self._reset_exchange()
 
     async def average_all(self) -> None:
-        """Give all workers the same state, if they continue from a checkpoint at which only some of them trained."""
+        """Average parameters and optimizer state over all workers, on resuming a checkpoint at which only some
+        trained.
+        """
         self.own["parameters"] = await self.worker.all_reduce(self.parameters.clone(), 1 / self.worker.size)
         await self._average_optimizer(self.worker, 1 / self.worker.size)
         for state in (self.shared, self.own):
@@ -268,7 +279,7 @@ class HandoverNode:
         await self._average_optimizer(self.worker, weight)
 
     async def _average_optimizer(self, node: Node, weight: float, *, rounds_moments: bool = False) -> None:
-        """Give a node's workers the weighted mean of their optimizer states; one without a state learns its shapes.
+        """Replace the optimizer state by its weighted mean over a node's workers, including those that have none yet.
 
         Args:
             rounds_moments: whether running means of gradients and their squares are sent as bfloat16.
@@ -300,4 +311,6 @@ class HandoverNode:
 
 
 class _Interrupted(Exception):
-    """Ends a program at a commit, before which the workers have more to do."""
+    """Raised in `commit` to stop a program when the workers have asynchronous work to do before the step is
+    recorded.
+    """

@@ -19,14 +19,14 @@ COUNT, POINTS, SORTED, COMMON, PLACES = range(21, 26)  # tags
 
 
 async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
-    """Return the places (m,), in this party's table, of the rows that all parties have, in ascending order of keys.
+    """Return the indices (m,) in this party's table of the rows that all parties have, in ascending order of keys.
 
     Args:
-        keys: of this party's rows, each another one.
+        keys: the distinct keys of this party's rows.
 
     Raises:
         RecipeError: if the package `cryptography` is missing.
-        RunError: if another party sends something else than encrypted keys.
+        RunError: if another party sends anything other than encrypted keys.
     """
     rank, size = node.rank, node.size
     if size == 1:
@@ -53,11 +53,14 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
     _, (found,) = await node.recv(previous, (torch.empty(len(own), dtype=torch.bool),), PLACES)
     await _all(sending)
     if int(found.sum()) != len(common):
-        raise RunError(f"rank {previous} has returned {int(found.sum())} common keys, but rank 0 {len(common)}")
+        raise RunError(
+            f"rank {previous} has returned {int(found.sum())} common keys, but rank 0 has found {len(common)}"
+        )
     return torch.tensor(sorted(order[found].tolist(), key=keys.__getitem__), dtype=torch.int64)
 
 
 def _encryption() -> KeyEncryption:
+    """Create this party's `KeyEncryption`; raise `RecipeError` if `cryptography` is not installed."""
     try:
         from quorate.privacy.set_intersection import KeyEncryption
     except ModuleNotFoundError as error:
@@ -69,7 +72,7 @@ def _encryption() -> KeyEncryption:
 
 
 def _send(node: Node, dst: int, points: Tensor, tag: int) -> list[Awaitable[None]]:
-    """Begin to send a list of any length: first its length."""
+    """Start sending a list of encrypted keys, preceded by its length; return the pending sends."""
     count = node.send(dst, (torch.tensor([len(points)]),), COUNT)
     return [count, node.send(dst, (points,), tag)] if len(points) else [count]
 
@@ -80,6 +83,7 @@ async def _all(sending: Sequence[Awaitable[None]]) -> None:
 
 
 async def _receive(node: Node, src: int, tag: int) -> Tensor:
+    """Receive a list of encrypted keys, after validating its announced length."""
     from quorate.privacy.set_intersection import MAX_KEYS, POINT_BYTES
 
     _, (count,) = await node.recv(src, (torch.empty(1, dtype=torch.int64),), COUNT)

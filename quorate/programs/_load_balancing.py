@@ -1,4 +1,4 @@
-"""Dynamic load balancing: each worker gets as many samples of a step as it computes while the others compute theirs.
+"""Dynamic load balancing: each step's samples are split by worker speed, so that all workers finish together.
 
 All workers together have as many samples in a step as without it. Each measures how long its local steps take. After
 some synchronisations they exchange these times, and divide the samples anew if the slowest one would end clearly
@@ -24,20 +24,20 @@ from quorate.training.gradient import Batch
 from quorate.training.training import Training
 
 LOAD = "load"
-"""The name of a balancer's state."""
+"""The key of the load balancer's state in a program's state tree."""
 _STEPS = 4  # that must have been timed, at least, before workers compare their times
 _RAREST = 16  # synchronisations between two comparisons, at most
 _WORTH = 1.05  # times as long as after a new division, from which on a step is too long
 
 
 class LoadBalancer:
-    """One worker's part of the samples of each step.
+    """Chooses one worker's batch in each step, sized in proportion to the worker's measured speed.
 
     Args:
-        batch: samples of a step for each worker, in the mean; "full": all samples.
-        active: otherwise, all workers have batches of one size, and the state is empty.
+        batch: the mean number of samples per worker and step; "full": all samples.
+        active: whether to balance; if not, all workers have batches of one size, and the state is empty.
         shared: the program's state that is equal on all workers; {} at the start.
-        own: its state of this worker.
+        own: the program's state for this worker.
     """
 
     def __init__(
@@ -60,6 +60,7 @@ class LoadBalancer:
         self._sizes = self._divided()
 
     def _divided(self) -> list[int]:
+        """Return each worker's batch size for the current speeds."""
         return divided(self._total, self._rates, self._training.smallest_batch)
 
     def batch(self, step: int) -> Batch:
@@ -80,7 +81,7 @@ class LoadBalancer:
         return self._training.divided_weights(self._sizes) if self._active else self._training.weights
 
     def add_step(self, seconds: float) -> None:
-        """Count the time in which this worker has computed a local step."""
+        """Record how many seconds this worker took to compute a local step."""
         if self._active:
             self._seconds.append(seconds)
 
@@ -92,7 +93,7 @@ class LoadBalancer:
         return self._waits <= 0 and len(self._seconds) >= _STEPS
 
     async def balance(self, done: int) -> None:
-        """Compare the workers' times, and divide the samples anew if that pays.
+        """Compare the workers' step times, and split the samples anew if that makes steps clearly faster.
 
         All workers call this after the same synchronisation, with no other collective in progress.
 
@@ -124,6 +125,7 @@ class LoadBalancer:
 
 
 def _state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) -> Tree:
+    """Pack the workers' speeds, counts of drawn samples, and the rebalancing schedule into a tree of tensors."""
     return {
         "rates": torch.tensor(rates, dtype=torch.float64),
         "drawn": torch.tensor(drawn),
@@ -132,7 +134,7 @@ def _state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) ->
 
 
 def load_state(rates: Sequence[float], done: int, total: int) -> Tree:
-    """Return the state with which a balancer begins after some steps, if the speeds are known.
+    """Return the state for a load balancer that starts after `done` steps with known worker speeds.
 
     Args:
         rates: samples per second of the workers.
@@ -142,7 +144,7 @@ def load_state(rates: Sequence[float], done: int, total: int) -> Tree:
 
 
 def divided(total: int, rates: Sequence[float], smallest: int = 1) -> list[int]:
-    """Divide samples in proportion to the workers' rates.
+    """Split `total` samples among the workers in proportion to their speeds, and return the batch sizes.
 
     Args:
         smallest: samples that each worker gets at least, if there are enough.
@@ -163,7 +165,7 @@ def divided(total: int, rates: Sequence[float], smallest: int = 1) -> list[int]:
 
 
 def weights_at(training: Training, shared: Tree, batch: int | Literal["full"], size: int) -> Weights:
-    """Return the weights of the workers at a step, from the state that a program has committed there."""
+    """Return the workers' averaging weights at a step, from the load balancing state committed there."""
     state: Tree = branch(shared, LOAD)
     if not state:
         return training.weights

@@ -31,14 +31,15 @@ T = TypeVar("T")
 
 
 class PartPasses:
-    """The passes of a worker that holds whole layers: the methods of `ModelStage` of the same names."""
+    """Runs the forward and backward passes of a `ModelStage` on a worker that holds whole layers."""
 
     def __init__(self, node: Node, stage: ModelStage) -> None:
         self.node, self.stage = node, stage
         self.action = Action(Kind.FORWARD, 0, 0)
-        """Of the schedule, to which the next pass belongs; for the trace."""
+        """The schedule's action that the next pass belongs to, for the trace."""
 
     def _noted(self, function: Callable[..., T]) -> PipelinePass[T]:
+        """Wrap a function with the current action's kind, part and micro-batch, so that the trace shows them."""
         kind, part, micro_batch = self.action
         return PipelinePass(function, kind.value, part, micro_batch)
 
@@ -58,19 +59,19 @@ class PartPasses:
         return self.node.compute(self.stage.outputs, *args, **cost)
 
     async def add_up(self, gradient: Tensor) -> Tensor:
-        """Return the gradient of this worker's parameters, equal where several workers hold the same ones."""
+        """Return the gradient unchanged; `GroupPasses` overrides this to sum the gradients of replicated parameters."""
         return gradient
 
     async def agree(self, update: Tensor, exchange: Exchange) -> Tensor:
-        """Return an aggregated update, equal where several workers hold the same parameters."""
+        """Return the update unchanged; `GroupPasses` overrides this to keep replicated parameters equal."""
         return update
 
     async def squares(self, gradient: Tensor) -> Tensor:
-        """Return the sum of the squares of a gradient without buffers, (1,), of the whole layers of this stage."""
+        """Return the squared norm (1,) of this whole stage's gradient, which excludes buffers."""
         return gradient.double().square().sum().reshape(1)
 
     def entries(self) -> Mapping[str, Entries]:
-        """Return which entries this worker has of the tensors that are divided, by name."""
+        """Return, by name, which entries of each sharded tensor this worker holds."""
         return {}
 
 
@@ -82,11 +83,11 @@ class GroupForward(NamedTuple):
 
 
 class GroupPasses(PartPasses):
-    """The passes of a worker that holds a share of each divided layer.
+    """Runs a stage's passes with tensor parallelism, on a worker that holds a shard of each divided layer.
 
     Args:
         group: the workers that divide the layers of this stage.
-        stage: with the numbers of segments as those of its parts.
+        stage: this worker's stage, whose part numbers are segment numbers.
     """
 
     def __init__(self, node: Node, stage: ModelStage, group: Node, layers: DividedLayers) -> None:
@@ -100,7 +101,7 @@ class GroupPasses(PartPasses):
         self._common = self._held_by_all()
 
     def _held_by_all(self) -> list[tuple[slice, bool]]:
-        """Return the entries that all workers hold, and whether each has a summand of their gradient."""
+        """Return the slices that all workers of the group hold, and for each whether its gradient must be summed."""
         layers, found = self.layers, list[tuple[slice, bool]]()
         buffers = self.stage.layout.numel - self.stage.layout.buffers
         for name, shape, start in self.stage.layout.places:
@@ -113,10 +114,11 @@ class GroupPasses(PartPasses):
         return found
 
     def _segments(self, part: int) -> list[tuple[int, Segment]]:
+        """Return the numbers and segments of a pipeline part, in order."""
         return [(number, self.layers.segments[number]) for number in self._of_part[part]]
 
     def _of(self, segment: int, names: Mapping[str, Any] | Sequence[str]) -> list[str]:
-        """Return those of some parameters that belong to a segment."""
+        """Return the parameter names that belong to a segment."""
         units = self.layers.segments[segment].units
         return [name for name in names if self.layers.training.unit_of[name] in units]
 
@@ -167,7 +169,7 @@ class GroupPasses(PartPasses):
         return derivative
 
     async def _summed(self, segment: int, done: ForwardPass, derivative: Any) -> Any:
-        """Return the derivative by a segment's input from the workers' summands."""
+        """All-reduce the gradient with respect to a divided segment's input; return others unchanged."""
         x = done.x
         if not self.layers.segments[segment].is_divided or not isinstance(x, Tensor) or not x.is_floating_point():
             return derivative
@@ -190,19 +192,19 @@ class GroupPasses(PartPasses):
         return x  # type: ignore[no-any-return]
 
     async def add_up(self, gradient: Tensor) -> Tensor:
-        """Add up the gradients of what all workers hold, in place.
+        """Sum the gradients of replicated parameters over the group, in place.
 
-        Where all compute the same, the first worker's counts: others may round differently.
+        Where all workers compute the same gradient, the first worker's is used, since others may round differently.
         """
         return await self._shared(gradient, [entries for entries, is_sum in self._common if is_sum])
 
     async def agree(self, update: Tensor, exchange: Exchange) -> Tensor:
-        """Use the first worker's entries of what all workers hold, if the exchange may have changed them."""
+        """Give all workers the first worker's update of replicated parameters, if the exchange may have changed it."""
         plain = isinstance(exchange.codec, Identity) and exchange.aggregator is mean
         return update if plain or not self._common else await self._shared(update.clone(), [])
 
     async def _shared(self, update: Tensor, summed: Sequence[slice]) -> Tensor:
-        """Replace what all workers hold by the sum of all, or by the first worker's, in place."""
+        """Replace replicated entries in place: those in `summed` by their sum over the group, the rest by rank 0's."""
         if not self._common:
             return update
         own = [

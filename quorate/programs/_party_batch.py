@@ -26,7 +26,7 @@ _TEST_ROWS = 2_000
 
 @dataclass(frozen=True)
 class PartyRows:
-    """The common rows, as one party has them.
+    """One party's columns and labels for the rows that all parties have in common.
 
     Args:
         x: (n, inputs), for training.
@@ -42,10 +42,10 @@ class PartyRows:
 
 @dataclass(frozen=True)
 class PartyBatch:
-    """Both sides of a batch.
+    """Runs a batch of vertical split learning, either on a party without labels or on rank 0.
 
     Args:
-        names: of the parties, by rank.
+        names: the parties' names, by rank.
         noise: standard deviation of the noise on activations that are sent.
     """
 
@@ -68,10 +68,13 @@ class PartyBatch:
         return {rank: self.parts[name] for rank, name in enumerate(self.names) if rank}
 
     def _send(self, activations: Tensor, step: int, tag: int, secret: Rand) -> Awaitable[None]:
+        """Add noise to activations and send them to rank 0."""
         return self.channel.send(0, with_noise(activations, self.noise, secret), step, tag)
 
     async def train(self, parameters: Tensor, batch: Batch, step: int) -> Tensor:
-        """Return the gradient (k,) of a party without labels."""
+        """Run a batch on a party without labels: send activations, receive derivatives, and return its gradient
+        (k,).
+        """
         part = self._own
         assert part is not None
         cost = part.share * batch.size
@@ -85,7 +88,7 @@ class PartyBatch:
         return gradient
 
     async def train_top(self, parameters: Tensor, batch: Batch, step: int) -> tuple[float, Tensor]:
-        """Return the loss, and the gradient (k,) of the layers of rank 0: its own, and the top model."""
+        """Run a batch on rank 0: return the loss, and the gradient (k,) of its own layers and the top model."""
         node, top, part = self.node, self.parts[TOP], self._own
         own, above = parameters.split([parameters.numel() - top.layout.numel, top.layout.numel])
         outputs, done, cost = list[Tensor](), None, 0.0 if part is None else part.share * batch.size
@@ -113,7 +116,7 @@ class PartyBatch:
         return loss, gradient
 
     async def evaluate(self, parameters: Tensor, step: int) -> dict[str, float]:
-        """Evaluate the model on the common test rows: rank 0 returns the measures, and the others {}."""
+        """Evaluate the model on the common test rows: rank 0 returns the metrics, and the others {}."""
         node, part, top, secret = self.node, self._own, self.parts[TOP], self.node.secret()
         split = parameters.numel() - (0 if node.rank else top.layout.numel)
         found = list[Tensor]()

@@ -1,4 +1,4 @@
-"""One step of a pipeline: a worker plays its actions of a schedule, and sends activations and their derivatives."""
+"""One pipeline step: a worker runs its actions of the schedule, and sends activations and their derivatives."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quorate.training.gradient import Batch
 from quorate.training.model_stage import GradientSum, ModelStage
 
 _COSTS = {Kind.FORWARD: 1 / 3, Kind.BACKWARD: 2 / 3, Kind.INPUT_GRADIENT: 1 / 3, Kind.WEIGHT_GRADIENT: 1 / 3}
-"""Shares of the time of a gradient."""
+"""The fraction of a full gradient computation's time that each kind of pass takes."""
 _PARTS = 1 << 10  # at most, for tags
 _ACTIVATIONS, _DERIVATIVES, _WEIGHTS, _TIED, _TEST, _OUTPUTS = (1 + kind * _PARTS for kind in range(6))
 _ALL_TAGS = 6 * _PARTS
@@ -33,17 +33,17 @@ _TEST_BATCH = 2_000  # samples, to bound the memory of an evaluation
 
 @dataclass
 class StageWorker:
-    """A worker's side of a pipeline.
+    """One worker of a pipeline, which runs the passes of its stage and communicates with its neighbours.
 
     Args:
-        line: the stages, in their order.
+        line: the node of the pipeline's workers, ranked in stage order.
         stage: this worker's parts of the model.
         units: names of units by part.
         holders: the stage that holds each part.
-        shares: of the work for a sample, by part.
-        channel: for activations and their derivatives.
+        shares: each part's fraction of the work for a sample.
+        channel: the channel for activations and their derivatives.
         exact_ties: gradients of parameters that two parts use are added for each micro-batch.
-        passes: of this worker, or of the group that divides the layers of this stage.
+        passes: the object that runs the passes, on this worker alone or in the group that divides this stage's layers.
     """
 
     line: Node
@@ -77,15 +77,15 @@ class StageWorker:
         step: int,
         free: GradientSum | None = None,
     ) -> tuple[float, GradientSum]:
-        """Compute the gradient of a batch.
+        """Run this worker's scheduled passes over the micro-batches of a batch, and accumulate its stage's gradient.
 
         Args:
-            parameters: of this worker's parts, (k,).
-            actions: of this worker.
-            free: of an earlier step, whose memory is used again.
+            parameters: (k,), the parameters of this worker's parts.
+            actions: this worker's actions of the schedule, in order.
+            free: an earlier step's gradient buffer, whose memory is reused.
 
         Returns:
-            The loss, NaN but for the worker with the model's last part; and the gradient.
+            The loss, which is NaN except on the worker with the model's last part, and the gradient.
         """
         stage, passes, last, played = self.stage, self.passes, len(self.units) - 1, frozenset(actions)
         pieces = _divided(batch, micro_batches)
@@ -143,13 +143,13 @@ class StageWorker:
         return x, y
 
     def _like(self, part: int, samples: int) -> Activations:
-        """Return tensors like the output of a part."""
+        """Return uninitialised tensors with the shapes and dtypes of a part's output for this number of samples."""
         output = self.training.outputs_like(samples)[self._ends[part]]
         contiguous = torch.contiguous_format
         return of_each(partial(torch.empty_like, device=self.training.device, memory_format=contiguous), output)
 
     def _send(self, part: int, given: Activations, of: int, kind: int) -> None:
-        """Send what a part needs to its holder, which may be this worker."""
+        """Send activations or derivatives to the worker that holds a part, or queue them if that is this worker."""
         if self.holders[part] == self.line.rank:
             self._local.setdefault((kind, part), deque()).append(given)
             return
@@ -160,7 +160,7 @@ class StageWorker:
                 self._sending.append(self.line.send(self.holders[part], (tensor,), tag))
 
     async def _receive(self, src: int, part: int, like: Activations, of: int, kind: int) -> Any:
-        """Return the next activations, or derivatives, for a part from another one."""
+        """Receive the next activations or derivatives that part `src` sends to part `part`."""
         if self.holders[src] == self.line.rank:
             return self._local[kind, part].popleft()
         found = list[Tensor]()
@@ -179,7 +179,7 @@ class StageWorker:
     # Parameters that two parts use: the earlier part trains them, the later one has a copy.
 
     async def _send_weights(self, step: int) -> None:
-        """Bring the copies up to date."""
+        """Copy tied weights from the earlier part that trains them to the later part that has a copy."""
         for number, (alias, name, late, early) in enumerate(self._ties):
             source, target, own = self.holders[early], self.holders[late], self.line.rank
             if own == source:
@@ -194,7 +194,7 @@ class StageWorker:
                 copy.data = weights
 
     async def _send_tied(self, part: int, is_last: bool) -> None:
-        """Send the gradients of the copies that a part has to their originals."""
+        """Send the gradients of a part's copies of tied weights to the parts that own the originals."""
         for number, (alias, _, late, early) in enumerate(self._ties):
             if part == late and (self.exact_ties or is_last):
                 gradient = self.stage.taken(alias)
@@ -204,7 +204,7 @@ class StageWorker:
                     self._sending.append(self.line.send(self.holders[early], (gradient,), _TIED + number))
 
     async def _of_later(self, part: int, is_last: bool) -> dict[str, Tensor]:
-        """Return the gradients of this part's parameters from the later parts that use them."""
+        """Receive and sum the gradients of this part's tied weights from the later parts that use them."""
         found = dict[str, Tensor]()
         for number, (_, name, late, early) in enumerate(self._ties):
             if part == early and (self.exact_ties or is_last):
@@ -219,7 +219,7 @@ class StageWorker:
     # Evaluation
 
     async def evaluate(self, parameters: Tensor, step: int) -> dict[str, float]:
-        """Evaluate the model on the test data: the first stage returns the measures, the others {}."""
+        """Evaluate the model on the test data: the first stage returns the metrics, the others {}."""
         test, node, last = self.training.task.test, self.line, len(self.units) - 1
         if not len(test):
             return {}
@@ -252,7 +252,7 @@ class StageWorker:
 
 
 def _divided(batch: Batch, micro_batches: int) -> list[Batch]:
-    """Return the micro-batches of a batch, with the samples and random streams of accumulated gradients."""
+    """Split a batch into micro-batches, with the same samples and random streams as gradient accumulation."""
     if micro_batches == 1:
         return [batch]
     parts = batch.indices.tensor_split(micro_batches)

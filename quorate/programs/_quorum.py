@@ -22,16 +22,17 @@ _LOOKS = 10  # at which a grace period may end early
 
 
 def numbers(message: Message, synchronisation: int, about: int) -> Message:
-    """Return a message, ragged or not, with the number of its synchronisation and another one.
+    """Append a tensor with the synchronisation number and one more integer to a message, ragged or not.
 
     Args:
-        about: of an update, the steps behind it; of the combined one, whether the receiver's is in it.
+        about: for a worker's update, its number of local steps; for the combined update, whether the receiver's is
+            included.
     """
     return type(message)((*message, torch.tensor([synchronisation, about])))
 
 
 class Deadline:
-    """Tells a worker which synchronisations have their quorum.
+    """Tracks, on a worker, which synchronisations have reached their quorum.
 
     Args:
         end: the number of the last synchronisation, plus 1.
@@ -41,7 +42,7 @@ class Deadline:
         self._node, self._end, self._last = node, end, -1
 
     def has_passed(self, synchronisation: int) -> bool:
-        """Return whether the workers should not train any more before a synchronisation."""
+        """Return whether a synchronisation has reached its quorum, so that this worker should stop its local steps."""
         return synchronisation <= self._last
 
     async def listen(self) -> None:
@@ -52,12 +53,12 @@ class Deadline:
 
 
 class Synchroniser:
-    """Combines the updates of those workers that are in time; it runs in the background of rank 0.
+    """Combines the updates of the workers that arrive in time; it runs in the background on rank 0.
 
     Args:
-        codec_state: with which the combined updates are encoded.
+        codec_state: the codec state for encoding the combined updates.
         first: the number of the first synchronisation.
-        ends: the steps, from 1, after which there is one.
+        ends: the steps, counted from 1, after which there is a synchronisation.
         quorum: number of workers for which it waits.
         grace: seconds for which it then waits for the others.
     """
@@ -89,7 +90,7 @@ class Synchroniser:
         self._sent: dict[int, list[Awaitable[None]]] = {}
 
     async def serve(self) -> None:
-        """Serve all synchronisations."""
+        """Receive the workers' updates and send back combined ones, until all synchronisations are done."""
         node, like = self._node, self._training.initial()
         expected = numbers(self._exchange.emits(like), 0, 0)
         end = self._first + len(self._ends)
@@ -126,7 +127,7 @@ class Synchroniser:
             self._timers.append(self._node.background(self._end_of_grace(self._done)))
 
     async def _end_of_grace(self, number: int) -> None:
-        """Combine the updates after the grace period, unless that has been done."""
+        """Wait for the grace period, then combine the updates unless that has already happened."""
         until = self._node.now() + self._grace
         while self._done == number and (left := until - self._node.now()) > 0:
             await self._node.sleep(min(left, self._grace / _LOOKS))
@@ -134,7 +135,7 @@ class Synchroniser:
             self._combine()
 
     def _combine(self) -> None:
-        """Send the combined update to all workers."""
+        """Aggregate the received updates, weighted by steps and worker weight, and send the result to all workers."""
         ranks, training, size = sorted(self._updates), self._training, self._node.size
         counts = [self._updates[rank][1] * training.relative_weight(rank) for rank in ranks]
         total = sum(counts)
@@ -148,10 +149,11 @@ class Synchroniser:
         self._done += 1
 
     def _send(self, rank: int, message: Message, tag: int) -> None:
+        """Start sending a message to a rank, and remember the pending send."""
         self._sent.setdefault(rank, []).append(self._node.send(rank, message, tag))
 
     async def _all_sent(self, rank: int) -> None:
-        """Wait until a worker has all messages so far."""
+        """Wait for all pending sends to a worker; mark it as gone if it has departed."""
         for sending in self._sent.pop(rank, ()):
             try:
                 await sending

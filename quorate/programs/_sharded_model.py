@@ -1,8 +1,8 @@
-"""A model whose parameters are divided among all workers: gathered part by part, to compute with, and let go of again.
+"""A model whose parameters are sharded over all workers; each part is gathered for its computation, then freed.
 
-While a part computes, the next one's parameters are under way to the workers, and the gradient of the one before to
-its owners. Parameters that several parts use are gathered for each; the gradient of the later uses waits, whole, for
-that of the first.
+While one part computes, the next part's parameters are being gathered, and the previous part's gradient is being sent
+to its owners. Parameters that several parts use are gathered for each of them; the full gradients of the later uses are
+kept until that of the first use is computed.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _FORWARD = 1 / 3  # of the time of a gradient
 
 
 class ShardedModel:
-    """A worker's side of a divided model.
+    """One worker's shards of a model, with the passes that gather and free its parts.
 
     Args:
-        divide: (layout of a part, entries of the parts before) -> entries in each worker's share.
-        keep: gathered parameters stay until the backward pass.
+        divide: (layout of a part, number of elements in earlier parts) -> number of elements in each worker's shard.
+        keep: whether gathered parameters are kept until the backward pass.
     """
 
     def __init__(
@@ -61,18 +61,18 @@ class ShardedModel:
         self._whole, self._coming = dict[int, Tensor](), dict[int, Awaitable[Tensor]]()
 
     def layout_of_share(self, number: int) -> Layout:
-        """Return the layout of this worker's share of a part."""
+        """Return the layout of this worker's shard of a part."""
         sizes, rank = self.sizes[number], self._node.rank
         return self.parts[number].layout.between(sum(sizes[:rank]), sum(sizes[: rank + 1]))
 
     def _expect(self, shares: Sequence[Tensor], number: int) -> None:
-        """Begin to gather the parameters that a part needs."""
+        """Start gathering the parameters that a part needs."""
         for each in sorted(self._needs[number]):
             if each not in self._whole and each not in self._coming:
                 self._coming[each] = all_gather(self._node, shares[each], self.sizes[each])
 
     async def _gathered(self, shares: Sequence[Tensor], number: int) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return the parameters of a part, and those of earlier parts that it uses, by their names there."""
+        """Gather and return a part's full parameters, and the tied parameters of earlier parts by their names in it."""
         self._expect(shares, number)
         for each in sorted(self._needs[number]):
             if each in self._coming:
@@ -82,7 +82,7 @@ class ShardedModel:
         return self._whole[number], tied
 
     def _free(self, later: Sequence[int]) -> None:
-        """Let go of the parameters that the parts to come don't need."""
+        """Free the gathered parameters that the upcoming parts don't need."""
         needed = {each for number in (later if self._keep else later[:1]) for each in self._needs[number]}
         self._whole = {each: tensor for each, tensor in self._whole.items() if each in needed}
 
@@ -94,11 +94,11 @@ class ShardedModel:
         at: StepContext,
         use: Callable[[int, Tensor], Awaitable[None]],
     ) -> float:
-        """Compute the gradient of a batch, and return the loss.
+        """Run forward and backward passes on a batch, pass each averaged gradient shard to `use`, and return the loss.
 
         Args:
-            shares: of the parameters, by part.
-            use: called with the number of each part, last first, and this worker's share of its average gradient.
+            shares: this worker's parameter shards, one for each part.
+            use: called for each part, last first, with its number and this worker's shard of its average gradient.
         """
         node, training, last = self._node, self._training, len(self.parts) - 1
         order = [*range(last + 1), *range(last, -1, -1)]
@@ -143,7 +143,7 @@ class ShardedModel:
         """Evaluate the model on the test data, of which each worker takes some batches.
 
         Returns:
-            The measures on rank 0, {} on the others.
+            The metrics on rank 0, {} on the others.
         """
         node, test, found = self._node, self._training.task.test, dict[int, Tensor]()
         targets, last = list[Any](), len(self.parts) - 1
@@ -176,7 +176,7 @@ class ShardedModel:
         return self._training.measure_outputs(outputs, torch.cat(targets))[0]
 
     async def divided_by_part(self, shares: Sequence[Tensor]) -> PartOfModel:
-        """Return whole parts of the model, each to one worker, so that none has much more than its share."""
+        """Gather each part of the model in full on one worker, balancing memory, and return this worker's parts."""
         node, training, held, owners = self._node, self._training, [0] * self._node.size, list[int]()
         for part in self.parts:
             owners.append(held.index(min(held)))
@@ -194,7 +194,7 @@ class ShardedModel:
 
 
 def _with_parameters(training: DividedTraining) -> list[list[str]]:
-    """Return the names of units in parts, each of which begins with a unit that has parameters of its own."""
+    """Group the model's unit names into parts, each with one unit that has parameters of its own."""
     parts = list[list[str]]()
     for name in training.units:
         trained = bool(training.layout_of([name]).parameters.numel)

@@ -1,4 +1,4 @@
-"""Gradients of which each worker gets the average of its share only, compressed by a codec without memory."""
+"""Sharded gradient averaging: each worker gets the average of its own shard only, compressed by a stateless codec."""
 
 from __future__ import annotations
 
@@ -21,22 +21,25 @@ _PROBE = 64  # entries
 
 
 def require_shareable(program: str, exchange: Exchange) -> None:
-    """Refuse what needs whole updates.
+    """Raise if the exchange's codec, aggregator, attack or collective can't work on gradient shards.
 
     Raises:
-        RecipeError: for such codecs, aggregators, attacks and collectives.
+        RecipeError: naming the setting.
     """
     codec, like = exchange.codec, torch.zeros(_PROBE)
     if exchange.needs_individual_updates:
         raise RecipeError(
-            f"`{program}` averages gradients share by share, but the aggregator or the attack needs whole updates",
+            f"`{program}` averages gradients shard by shard, but the aggregator or the attack needs whole updates",
             'name = "mean" in [aggregator]; or name = "synchronous_sgd" in [program]',
         )
     if exchange.collective is not backend:
-        raise RecipeError(f"`{program}` uses no all-reduce, whose halves it needs", "leave out [collective]")
+        raise RecipeError(
+            f"`{program}` needs reduce-scatter and all-gather separately, and can't use an all-reduce collective",
+            "leave out [collective]",
+        )
     if exchange.runs_own_collective or any(leaves(codec.init(like))) or isinstance(codec.emits(like), Ragged):
         raise RecipeError(
-            f"`{program}` can't use {codec}: a codec must encode each share by itself, and keep nothing, since that"
+            f"`{program}` can't use {codec}: a codec must encode each shard separately and keep no state, since that"
             " would take memory for the whole model",
             'name = "bf16" or "int8" in [[codec]]; or name = "synchronous_sgd" in [program]',
         )
@@ -50,12 +53,12 @@ def averaged(
     at: StepContext,
     weights: Sequence[float] | None,
 ) -> Awaitable[Tensor]:
-    """Return this worker's share of the average gradient.
+    """Start averaging the workers' gradients; the result is this worker's shard of the average.
 
     Args:
-        gradient: (d,), this worker's; it is given away.
-        sizes: entries in each worker's share.
-        weights: of the workers; None if they are equal.
+        gradient: (d,), this worker's gradient; it may be overwritten.
+        sizes: number of elements in each worker's shard.
+        weights: the workers' averaging weights; None if they are equal.
     """
     shares = [1 / node.size] * node.size if weights is None else weights
     if isinstance(exchange.codec, Identity):
@@ -74,6 +77,7 @@ def averaged(
 async def _decoded(
     coming: Awaitable[list[Message]], exchange: Exchange, like: Tensor, at: StepContext, shares: Sequence[float]
 ) -> Tensor:
+    """Await the workers' encoded shards, decode them, and return their weighted sum."""
     total, messages = torch.zeros_like(like), await coming
     for rank, message in enumerate(messages):
         if message:

@@ -9,27 +9,27 @@ from quorate.core.layout import Layout
 
 
 def cumulative(weights: Sequence[float], size: int) -> list[float]:
-    """Return where each worker's share ends, as a part of the whole, from 0 to 1.
+    """Return the boundaries of the workers' shards as fractions of the whole, from 0 to 1.
 
     Args:
-        weights: relative sizes of the shares; none: all are equal.
+        weights: relative sizes of the shards; empty: all are equal.
     """
     sums = [0.0, *accumulate(weights or [1.0] * size)]
     return [each / sums[-1] for each in sums]
 
 
 def entries(layout: Layout, ends: Sequence[float]) -> list[int]:
-    """Return how many entries of a flat tensor each worker has."""
+    """Return how many elements of a flat tensor each worker holds, given the shard boundaries."""
     return [stop - start for start, stop in pairwise(round(layout.numel * end) for end in ends)]
 
 
 def whole_parameters(layout: Layout, ends: Sequence[float], start: int, total: int) -> list[int]:
-    """Return how many entries of a part of a model each worker has, if no parameter may be divided.
+    """Return how many elements of a model part each worker holds, if no parameter tensor may be split.
 
     Args:
-        layout: of the part.
-        start: entries of the parts before.
-        total: entries of all parts.
+        layout: the layout of the part.
+        start: number of elements in the earlier parts.
+        total: number of elements in all parts.
     """
     edges = [*(offset for _, _, offset in layout.places), layout.numel]
     cuts = [min(edges, key=lambda edge: abs(start + edge - total * end)) for end in ends[1:-1]]

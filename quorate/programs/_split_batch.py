@@ -21,11 +21,12 @@ ACTIVATIONS, DERIVATIVES, LABELS, OUTPUTS, OUTPUT_DERIVATIVES = range(11, 16)  #
 
 @dataclass(frozen=True)
 class SplitBatch:
-    """Both sides of a batch.
+    """Runs a batch of split learning, either as a client or as the server.
 
     Args:
-        parts: of the model: the clients' first layers, the server's, and, if the clients keep their labels, the last.
-        size: samples of a batch.
+        parts: the model's parts: the clients' first layers, the server's layers and, if the clients keep their labels,
+            the last layers.
+        size: the batch size.
         noise: standard deviation of the noise on activations.
     """
 
@@ -38,16 +39,16 @@ class SplitBatch:
 
     @cached_property
     def _label(self) -> Tensor:
-        """One label, for the shape and dtype of all."""
+        """A sample label, as a template for the shape and dtype of labels."""
         _, y = self.training.train.take(torch.arange(1), self.training.rand, ("trial",))
         assert isinstance(y, Tensor)
         return y
 
     async def train(self, parameters: Tensor, step: int) -> tuple[float, Tensor]:
-        """Compute a gradient as a client.
+        """Run a client's side of a batch, and return the loss and the gradient of the client's layers.
 
         Args:
-            parameters: of the clients' layers, (k,).
+            parameters: (k,), the parameters of the clients' layers.
 
         Returns:
             The loss, NaN if the server has computed it, and the gradient (k,).
@@ -75,10 +76,11 @@ class SplitBatch:
 
     @cached_property
     def _of_client(self) -> JoinedParts:
+        """The model parts that a client holds, joined into one parameter vector."""
         return JoinedParts([self.parts[0], *self.parts[2:]])
 
     async def serve(self, client: int, parameters: Tensor, step: int) -> tuple[float, Tensor]:
-        """Compute a gradient as the server, for the batch of a client; see `train`.
+        """Run the server's side of a client's batch, and return the loss and the server's gradient; see `train`.
 
         Raises:
             Departed: if the client has failed.
@@ -104,5 +106,6 @@ class SplitBatch:
     async def _of_loss(
         self, part: ModelPart, parameters: Tensor, x: Tensor, y: Tensor, batch: Batch
     ) -> tuple[float, Tensor, Tensor]:
+        """Compute the loss of the last part, with its gradients by the part's parameters and by its input."""
         cost = part.share * batch.size
         return await self.node.compute(part.loss_and_gradient, parameters, x, y, batch, samples=cost)

@@ -22,11 +22,11 @@ _MIN_DISTANCE = 1e-10  # between parameters that allow an estimate of the loss's
 
 @dataclass
 class LocalStepTimer:
-    """Times since the last synchronisation.
+    """Counts local steps and their time since the last synchronisation.
 
     Args:
         steps: local steps since then.
-        seconds: since then, communication included.
+        seconds: elapsed time since then, communication included.
         computing: seconds in which this worker was computing.
     """
 
@@ -42,7 +42,7 @@ class LocalStepTimer:
         return cls(int(leaf(state, "steps")), float(leaf(state, "seconds")), float(leaf(state, "computing")))
 
     def state(self) -> Tree:
-        """Return what a checkpoint holds."""
+        """Return the timer as a tree of tensors, for a checkpoint."""
         times = {"seconds": self.seconds, "computing": self.computing}
         tensors = {name: torch.tensor(value, dtype=torch.float64) for name, value in times.items()}
         return {"steps": torch.tensor(self.steps), **tensors}
@@ -64,16 +64,16 @@ async def measure(
     message_bytes: int,
     weights: Weights = None,
 ) -> Statistics:
-    """Measure what a period needs; all workers call it right after a synchronisation.
+    """Measure the statistics that an adaptive period needs; all workers call this right after a synchronisation.
 
     Args:
         before: this worker's parameters (d,) before the synchronisation.
         after: the common parameters (d,) after it.
-        samples: on which the losses and gradients of the two are compared.
-        timer: reset if times are needed.
+        samples: the batch on which losses and gradients at `before` and `after` are compared.
+        timer: the local step timer; it is reset if its times are used.
         known: statistics that need no measurement.
         message_bytes: size of this worker's message in the synchronisation.
-        weights: of the workers in it.
+        weights: the workers' weights in the synchronisation.
     """
     share = 1 / node.size if weights is None else weights[node.rank]
     variance = nan

@@ -1,7 +1,7 @@
 """Measures machines and links for `auto`, and finds the workers that would slow the others down.
 
-All workers call these functions together, and get the same results. Measuring costs time that a short training can't
-win back, so an exchange is timed only if it may save much more than its trial takes.
+All workers call these functions together, and get the same results. Measuring costs time that a short training run
+can't win back, so an exchange is timed only if it may save much more than its trial takes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _PROBE = (1 << 19) + 1  # tag of the messages that time single links
 
 @dataclass(frozen=True)
 class Timings:
-    """What has been measured.
+    """The measured speeds of the workers and of their links.
 
     Args:
         rates: samples per second of each worker; zeros if computing takes no measurable time.
@@ -46,7 +46,7 @@ class Timings:
         left_out: the ranks that would slow the others down; the remaining fields describe the others.
         latency: seconds of an all-reduce of one entry.
         rate: bytes per second of a large all-reduce.
-        timed: seconds of each of `exchanges`; negative for those that have not been timed.
+        timed: measured seconds of each candidate exchange; negative for those that have not been timed.
     """
 
     rates: tuple[float, ...]
@@ -74,14 +74,14 @@ class Timings:
         return max(total / sum(rates), min(smallest, total // len(rates)) / min(rates))
 
     def state(self) -> Mapping[str, Tensor]:
-        """Return what is committed."""
+        """Return the timings as a float64 tensor under the key "timings", to be committed."""
         lengths = [len(self.rates), len(self.left_out)]
         numbers = [self.alone, self.latency, 1 / self.rate, *lengths, *self.rates, *self.left_out, *self.timed]
         return {"timings": torch.tensor(numbers, dtype=torch.float64)}
 
     @classmethod
     def of(cls, state: Tree) -> Self:
-        """Return the timings that were committed."""
+        """Restore the timings from committed state."""
         alone, latency, per_byte, size, absent, *rest = leaf(state, "timings").tolist()
         rates, left_out, timed = rest[: int(size)], rest[int(size) : int(size + absent)], rest[int(size + absent) :]
         rate = 1 / per_byte if per_byte else inf
@@ -89,12 +89,12 @@ class Timings:
 
 
 class Forecaster:
-    """Forecasts the ways of the workers that some timings describe.
+    """Forecasts the step time of each training strategy from measured timings.
 
     Args:
         exchange: the recipe's exchange.
         total: samples of a step, of all workers together.
-        overlaps: whether local steps may continue while an average travels.
+        overlaps: whether local steps may continue while an average is being exchanged.
     """
 
     def __init__(self, training: Training, exchange: Exchange, total: int, timings: Timings, overlaps: bool) -> None:
@@ -119,19 +119,20 @@ class Forecaster:
         self.options = Options(ways, computing, timings.alone, travelling if overlaps else (), training.any_data)
 
     def _seconds(self, untimed: Sequence[float]) -> list[float]:
+        """Return each exchange's measured time, or the given estimate if it has not been timed."""
         return [timed if timed >= 0 else other for timed, other in zip(self.timings.timed, untimed, strict=True)]
 
     def best(self, longest: int, compression: int) -> Way:
-        """Return the best way within limits, without further measurements; see `Options.best`."""
+        """Return the best strategy within the limits, without further measurements; see `Options.best`."""
         return self.options.best(self._seconds(self._estimates), longest, compression)
 
     async def time_exchanges(self, node: Node, longest: int, compression: int, done: int, steps: int) -> None:
-        """Time the exchanges that may be better than what is known, within limits.
+        """Time the most promising exchanges within the limits, until the best is timed or trials no longer pay off.
 
         Args:
             node: the node of all workers.
             done: number of steps done.
-            steps: number of steps that the choice may pay off in.
+            steps: number of remaining steps over which a better choice can pay off.
         """
         options, hopes, members = self.options, list(self._hopes), self.timings.members
         while True:
@@ -157,7 +158,7 @@ class Forecaster:
             self.timings = replace(self.timings, timed=timed)
 
     async def _time_exchange(self, node: Node, exchange: Exchange, done: int) -> float:
-        """Return the seconds of an exchange; a short one follows another that opens connections and aligns workers."""
+        """Return the seconds that an exchange takes; a short one is timed after a warm-up that opens connections."""
         training, update = self._training, self._training.initial()
         context, state = StepContext(done, node.rank, node.size, training.rand), exchange.init(update)
         taken, transfer = list[float](), exchange.message_bytes(update) / self.timings.rate
@@ -170,11 +171,12 @@ class Forecaster:
 
 
 async def gather(node: Node, training: Training, number: float) -> list[float]:
-    """Return the numbers of all workers, by rank."""
+    """All-gather one number from each worker, and return them by rank."""
     return [row[0] for row in await _gather_rows(node, training, [number])]
 
 
 async def _gather_rows(node: Node, training: Training, numbers: Sequence[float]) -> list[list[float]]:
+    """All-gather a list of numbers from each worker, and return the lists by rank."""
     mine = torch.tensor(numbers, dtype=torch.float64, device=training.initial().device)
     return [each.tolist() for (each,) in await node.all_gather((mine,))]
 
@@ -182,7 +184,7 @@ async def _gather_rows(node: Node, training: Training, numbers: Sequence[float])
 async def measure_speeds(
     node: Node, training: Training, parameters: Tensor, done: int, total: int, known: Sequence[float] = ()
 ) -> Timings:
-    """Time a gradient on each worker, and, if it may read all data, that of a whole step on the fastest one.
+    """Time a gradient on each worker and, if workers can read all data, a whole step on the fastest one alone.
 
     Args:
         parameters: this worker's parameters (d,).
@@ -216,7 +218,7 @@ async def measure_speeds(
 
 
 async def measure_links(node: Node, training: Training, timings: Timings) -> Timings:
-    """Return timings with the latency and the rate of all-reduces among their members."""
+    """Measure all-reduce latency and bandwidth among the workers that train, and return the updated timings."""
     found = [0.0, 0.0]
     if node.rank in timings.members:
         found = await _time_all_reduces(node.among(timings.members), training)
@@ -227,7 +229,7 @@ async def measure_links(node: Node, training: Training, timings: Timings) -> Tim
 
 
 async def _time_all_reduces(node: Node, training: Training) -> list[float]:
-    """Return the seconds of an all-reduce of one entry, and those that a byte adds, from messages of growing size."""
+    """Return the all-reduce latency in seconds, and the seconds per byte, measured with messages of growing size."""
     like = training.initial()
 
     async def time_all_reduce(count: int) -> float:
@@ -236,6 +238,7 @@ async def _time_all_reduces(node: Node, training: Training) -> list[float]:
         return node.now() - began
 
     async def slowest(*seconds: float) -> list[float]:
+        """Return the maximum of each given time over all workers."""
         return [max(column) for column in zip(*await _gather_rows(node, training, seconds), strict=True)]
 
     await time_all_reduce(1)  # after which all workers begin at the same time
@@ -265,6 +268,7 @@ async def find_slow_links(node: Node, training: Training, timings: Timings) -> s
         target, source = (node.rank + shift) % size, (node.rank - shift) % size
 
         async def acknowledge(source: int = source) -> None:
+            """Receive a probe message from the source rank, and send back a short answer."""
             await node.recv(source, probe, _PROBE)
             await node.send(source, answer, _PROBE + 1)
 

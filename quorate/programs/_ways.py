@@ -1,4 +1,4 @@
-"""The ways of training among which `auto` chooses, and the forecast by which it does so."""
+"""The training strategies (`Way`) among which `auto` chooses, and the cost forecast by which it does so."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 
 CHOICE = "choice"
-"""The name of the committed state that says which way is taken."""
+"""The key of the committed state that holds the current strategy."""
 GIVEN = ""
-"""In place of the name of a codec or collective: what the recipe sets."""
+"""A placeholder for a codec's or collective's name that means: use the recipe's own."""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
@@ -38,15 +38,15 @@ _REASONS = (
     "a cautious start, until drift and compression error have been measured",
     "the period is limited, as the workers' data differ ({:.0%} of their drift is systematic)",
     "the period is limited, as local steps are unstable (squared gradient norms grow {:.1f} times)",
-    "compression is limited, as a stronger one would hold back the gradients of about {:.0f} steps",
+    "compression is limited, as stronger compression would hold back the gradients of about {:.0f} steps",
 )
 NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR = range(len(_REASONS))
 
 
 def more_steps(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
-    """Return how many times as many steps a training is expected to need as with exact averages of all gradients.
+    """Return the expected factor of extra steps with this codec and period, compared with exact synchronous SGD.
 
-    It is a guess, which `quorate advise` replaces by trainings.
+    This is a guess, which `quorate advise` replaces by training runs.
 
     Args:
         mixed: whether all workers draw from the same data, so that their models hardly drift apart.
@@ -56,19 +56,19 @@ def more_steps(codec: str = DENSE, period: int = 1, mixed: bool = False) -> floa
 
 @dataclass(frozen=True)
 class Way:
-    """How to train for a while.
+    """A training strategy: which workers train, how often they synchronise, and with which codec and collective.
 
     Args:
         alone: the rank that trains alone; -1 if several workers train.
         period: steps between two synchronisations: with 1, workers average gradients, otherwise parameters.
         codec: the name of the codec.
         collective: the name of the collective that sums its messages.
-        until: the step after which the way is reconsidered.
+        until: the step after which the strategy is reconsidered.
         seconds: the forecast time of a step.
         gain: the forecast speed-up over the fastest machine alone; 0 if it is not known.
-        overlap: local steps while an average of parameters travels.
+        overlap: number of local steps taken while a parameter average is being exchanged.
         left_out: the ranks that wait while several others train.
-        reason: why a faster way is not taken, such as `DIFFERENT_DATA`.
+        reason: why a faster strategy is not used, such as `DIFFERENT_DATA`.
         evidence: the measured value behind the reason.
     """
 
@@ -94,26 +94,28 @@ class Way:
         return self.alone < 0 and not self.left_out
 
     def exchange(self, given: Exchange, layout: Layout) -> Exchange:
-        """Return the exchange of updates, with all else as in the given one."""
+        """Return a copy of the given exchange with this strategy's codec and collective."""
         codec = codec_of(self.codec) if self.codec else given.codec
         collective = registry.find("collective", self.collective) if self.collective else given.collective
         return replace(given, codec=codec, collective=collective).laid_out(layout)
 
     def acts_as(self, other: Way) -> bool:
-        """Return whether two ways differ only in their forecasts and reasons."""
+        """Return whether two strategies differ only in their forecasts and reasons."""
         names = ("alone", "period", "codec", "collective", "overlap", "left_out")
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def is_news_after(self, other: Way) -> bool:
-        """Return whether a user is told of this way after another one: it acts differently, or has a new reason."""
+        """Return whether to tell the user about this strategy: it differs from the previous one, or has a new
+        reason.
+        """
         return not self.acts_as(other) or self.reason not in (other.reason, NO_REASON, CAUTION)
 
     def exchanges_as(self, other: Way) -> bool:
-        """Return whether two ways have the same codec and collective."""
+        """Return whether two strategies have the same codec and collective."""
         return (self.codec, self.collective) == (other.codec, other.collective)
 
     def state(self) -> Mapping[str, Tensor]:
-        """Return what is committed."""
+        """Return the strategy and its forecast as tensors, to be committed."""
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
         return {
             "way": torch.tensor([self.alone, self.period, *parts, self.until, self.overlap, *self.left_out]),
@@ -122,7 +124,7 @@ class Way:
 
     @classmethod
     def of(cls, state: Tree) -> Self:
-        """Return the way that was committed; checkpoints of earlier versions lack the last numbers."""
+        """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
         seconds, gain, reason, evidence = [*leaf(state, "forecast").tolist(), NO_REASON, 0.0][:4]
         names, overlap = (_CODECS[codec], _COLLECTIVES[collective]), rest[0] if rest else 0
@@ -145,7 +147,7 @@ class Way:
 
 
 def exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
-    """Return ways with all possible codecs and collectives, the least lossy first; what a recipe sets stays.
+    """Return a strategy for each usable codec and collective, least lossy first; the recipe's own choices are kept.
 
     Args:
         size: number of workers.
@@ -165,13 +167,13 @@ def exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
 
 @dataclass(frozen=True)
 class Options:
-    """What a choice is made from.
+    """The candidate strategies and compute times from which `auto` picks the cheapest strategy.
 
     Args:
-        ways: the result of `exchanges`.
+        ways: the result of `candidate_exchanges`.
         computing: seconds of a step whose samples the workers share.
         alone: seconds of a step that the fastest worker computes alone; 0 if they are not known.
-        travelling: for each way, the seconds of an exchange during which workers could compute; () without overlap.
+        travelling: the seconds of each strategy's exchange that can overlap with computation; () without overlap.
         mixed: whether all workers draw from the same data.
     """
 
@@ -182,14 +184,14 @@ class Options:
     mixed: bool = False
 
     def cost(self, way: Way) -> float:
-        """Return the seconds in which a way makes the progress of one synchronous step, by forecast."""
+        """Return the forecast seconds that a strategy needs to make the progress of one synchronous step."""
         return way.seconds * more_steps(way.codec, way.period + way.overlap, self.mixed)
 
     def best(self, exchanging: Sequence[float], longest: int, compression: int) -> Way:
-        """Return the way of several workers that needs the least time for the same progress.
+        """Return the multi-worker strategy that needs the least time for the same progress.
 
         Args:
-            exchanging: seconds of an exchange, for each of `ways`; infinite for those that are not to be taken.
+            exchanging: seconds of an exchange, for each of `ways`; infinite for those that are ruled out.
             longest: the longest period that is allowed.
             compression: how many of the codecs of `LOW_RANK` are allowed.
         """
@@ -200,6 +202,7 @@ class Options:
         return chosen
 
     def _allowed(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
+        """Yield each allowed combination of exchange, period and overlap, with its forecast step time."""
         for number, (way, exchange) in enumerate(zip(self.ways, exchanging, strict=True)):
             if way.codec in LOW_RANK[compression:]:
                 continue

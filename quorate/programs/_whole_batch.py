@@ -1,8 +1,8 @@
-"""What a worker must know of the other workers' batches, so that the average gradient is that of all their samples.
+"""Loss normalisers across all workers' batches, so that the average gradient equals that of all their samples.
 
 This matters for losses whose normaliser is not the number of samples; see `quorate.training.loss_weights`. If the
-targets are in memory and tell the normaliser, each worker counts all batches itself. Otherwise the workers gather their
-counts, one number for each term of the loss, before they compute the gradient.
+targets are in memory and determine the normaliser, each worker counts all batches itself. Otherwise the workers gather
+their counts, one for each term of the loss, before they compute the gradient.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ _FORWARD = 1 / 3  # of the time of a gradient
 
 
 def averages(exchange: Exchange) -> bool:
-    """Return whether an exchange takes the mean: a robust aggregator compares updates, which must not be scaled."""
+    """Return whether an exchange averages updates, rather than using a robust aggregator, which needs them unscaled."""
     return required_visibility(exchange.aggregator) == Visibility.AGGREGATE_ONLY
 
 
 class WholeBatch:
-    """The batches of all workers in a step.
+    """Normalises each worker's loss by the combined batch of all workers in a step.
 
     Args:
-        node: of the workers, numbered as their batches.
+        node: the node of the workers, whose ranks are the numbers of their batches.
         size: the program's setting `batch`.
         gathers: whether the workers may use collectives; otherwise each reads the batches of all.
         active: whether the program averages the gradients of one step.
@@ -59,9 +59,9 @@ class WholeBatch:
         """Return this worker's batch with the normalisers of the whole batch; all workers call this in each step.
 
         Args:
-            parameters: (d,), for a loss whose normaliser only a forward pass tells.
-            weights: of the workers in the average; None: equal ones.
-            sizes: of the workers' batches, if the program has divided the samples itself.
+            parameters: (d,), needed for a loss whose normaliser requires a forward pass.
+            weights: the workers' weights in the average; None: equal weights.
+            sizes: the workers' batch sizes, if the program has split the samples itself.
         """
         node, training = self._node, self._training
         if not self._weighs or not (loss := training.loss_weights).terms:

@@ -31,7 +31,7 @@ from quorate.training.training import Training
 
 REQUEST, REPLY = 1, 2  # tags
 DONE = 3
-"""In place of the 0 beside a request's parameters: its sender has finished."""
+"""The flag, sent with a request's parameters in place of 0, that says that the sender has finished."""
 
 
 def bipartition(topology: Topology, size: int) -> list[int]:
@@ -101,8 +101,8 @@ async def ad_psgd(
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
-        barrier: steps between two moments at which all workers wait for one another: only there, a checkpoint is
-            possible. As many as `steps`: never.
+        barrier: steps between two barriers, at which all workers wait for one another; checkpoints are possible only
+            there. Equal to `steps`: no barrier before the end.
 
     Returns:
         The mean of the replicas (d,), bitwise equal on all workers.

@@ -66,7 +66,7 @@ def _plan(
 async def _average(
     node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree, *, tau: int
 ) -> Tensor:
-    """Return the averaged parameters (d,), with the steps of an incomplete period, which nobody has checked."""
+    """Return the averaged parameters (d,) after a step, including the unchecked steps of an incomplete period."""
     average = leaf(shared, "parameters")
     if step % tau == 0:
         return average
@@ -92,7 +92,7 @@ async def audited_local_sgd(
     """Train for a number of local steps; the parameters are averaged after each period, and after the last step.
 
     Args:
-        optimizer: of the workers; its state is reset in each period.
+        optimizer: the workers' optimizer; its state is reset in each period.
         steps: the number of gradients that each worker computes, at least 1, without those for checks.
         tau: steps per period.
         s: the number of workers that may be Byzantine or crash; less than half.
@@ -145,7 +145,7 @@ def _is_byzantine(adversary: Adversary | None, at: StepContext) -> bool:
 def _batch(
     training: Training, exchange: Exchange, at: StepContext, worker: int, step: int, size: int | Literal["full"]
 ) -> Batch:
-    """Return a batch of a worker's period; if that is this worker and it is Byzantine, its samples may be poisoned."""
+    """Return `worker`'s batch for a step; it may be poisoned only if that is this worker and it is Byzantine."""
     own = worker == at.rank and _is_byzantine(exchange.adversary, at)
     return (training.batch if own else training.original_batch)(worker, step, size)
 
@@ -159,11 +159,12 @@ async def _changes(
     known: dict[int, Tensor],
     workers: Sequence[int],
 ) -> list[Tensor] | None:
-    """Return the changes (d,) of parameters that this worker sends for the periods of some; None if it sends nothing.
+    """Return the parameter changes (d,) that this worker sends for the given workers' periods; None if it sends
+    nothing.
 
     Args:
-        recompute: does the period of a worker.
-        samples_of: returns the number of its samples.
+        recompute: function that runs a worker's period and returns its parameter change.
+        samples_of: function that returns the number of samples in a worker's period.
         known: the changes that are computed already, by worker.
     """
     for worker in workers:
@@ -177,6 +178,7 @@ async def _changes(
 
 
 def _forged(adversary: Adversary, change: Tensor, at: StepContext) -> Tensor | None:
+    """Forge a parameter change with the adversary's attack; None if the attack sends nothing."""
     view = AdversaryView(change, change.unsqueeze(0), adversary.byzantine(at.step, at.size), at)
     forged: Tensor | None = adversary.attack.forge(view)
     return forged
@@ -195,7 +197,7 @@ def _change(
     batch: int | Literal["full"],
     worker: int,
 ) -> Tensor:
-    """Do a worker's period, and return the change of its parameters (d,); an honest worker has the same bits."""
+    """Run a worker's local steps of a period, and return its parameter change (d,), bit for bit as an honest worker."""
     local = average.clone()
     state: Tree = {}
     for step in period:
@@ -205,6 +207,7 @@ def _change(
 
 
 def _averaged(average: Tensor, changes: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    """Return the previous average plus the weighted sum of the workers' parameter changes."""
     total = average.clone()
     for change, weight in zip(changes, weights, strict=True):
         total.add_(change, alpha=weight)

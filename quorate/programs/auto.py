@@ -1,21 +1,22 @@
 """Chooses how to train: which workers take part, how often they synchronise, and how updates are encoded and summed.
 
-At the start, the workers measure their speeds and links. They take the way that needs the least time for the same
-progress, by forecast: `synchronous_sgd` or `local_sgd` with load balancing, on all workers or some, or the fastest
+At the start, the workers measure their speeds and links. They pick the strategy that is forecast to need the least time
+for the same progress: `synchronous_sgd` or `local_sgd` with load balancing, on all workers or some, or the fastest
 worker alone. Workers are left out only if the others can read their data. They measure again when steps take more or
-less time than forecast, and change their way together, at a synchronisation.
+less time than forecast, and change strategy together, at a synchronisation.
 
 The choice is limited so that the result stays that of `synchronous_sgd`. The run begins with nearly lossless messages
 in every step, or in every fourth if all workers draw from the same data. Regular checks measure how far the workers
 drift apart and how much compression holds back. They allow a longer period and stronger compression one level at a
-time, and take them back when a measure gets too large.
+time, and revert when a metric gets too large.
 
-The learning rate suits the samples of all workers together. Adaptive optimizers divide by the size of a gradient, most
-of which is noise, and that of a worker's share has more. While local steps stay stable, their learning rate therefore
-rises, up to the square root of the number of workers (Malladi, Lyu, Panigrahi and Arora, "On the SDEs and scaling rules
-for adaptive gradient algorithms", NeurIPS 2022).
+The learning rate suits the samples of all workers together. Adaptive optimizers divide by the size of a gradient, which
+is mostly noise, and a single worker's gradient is noisier. While local steps stay stable, their learning rate therefore
+rises, by a factor of up to the square root of the number of workers (Malladi, Lyu, Panigrahi and Arora, "On the SDEs
+and scaling rules for adaptive gradient algorithms", NeurIPS 2022).
 
-`quorate advise` tries more programs, in simulations with real trainings: here, it is a guess how many steps each needs.
+`quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
+needs.
 """
 
 from __future__ import annotations
@@ -85,8 +86,8 @@ async def auto(
 
     Args:
         steps: number of steps, at least 1.
-        batch: samples of a step for each worker, in the mean; "full": all samples. However they are divided, all
-            workers together have as many in each step, also if one trains alone.
+        batch: the mean number of samples per worker and step; "full": all samples. The total per step stays the same
+            however the samples are split, even if one worker trains alone.
         learning_rate: factor of the optimizer's learning rate.
 
     Returns:
@@ -128,7 +129,7 @@ async def _train(
     learning_rate: LearningRate,
     until: int,
 ) -> None:
-    """Train up to a step in the way that has been chosen; only the workers that train call this."""
+    """Train up to step `until` with the chosen strategy; only the workers that train call this."""
     node, way, size = chooser.node, choice.way, chooser.node.worker.size
     if way.alone >= 0:
         await node.train_alone(learning_rate, until)

@@ -64,14 +64,14 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 MAX_STEP = 1e-3
-"""The largest difference of two encoded numbers that follow each other."""
+"""The largest allowed quantisation step of the fixed-point encoding."""
 
 
 def roles_of(size: int, s: int) -> Roles:
-    """Return the roles of all ranks.
+    """Assign the ranks to groups of 2s + 1 workers, with the last rank as the server.
 
     Raises:
-        Incompatible: with the nearest number of ranks, if there are not enough, or if they can't be divided.
+        Incompatible: if the ranks are too few or don't divide into groups; the hint gives the nearest valid number.
     """
     members = 2 * s + 1
     groups = max(MIN_GROUPS, (size - 1 + s) // members)
@@ -98,7 +98,7 @@ def _plan(
     if not 0 < largest / encoding.levels <= MAX_STEP:
         most = MAX_STEP * encoding.levels
         raise RecipeError(
-            f"`largest` is at most {most:.3g} for {len(roles.groups)} groups; got {largest:g}", "largest = 8"
+            f"`largest` must be at most {most:.3g} for {len(roles.groups)} groups; got {largest:g}", "largest = 8"
         )
     if screen is not None and not screen > 1:
         raise RecipeError(f"`screen` is a multiple of the median norm, above 1; got {screen:g}", "screen = 3")
@@ -153,8 +153,8 @@ async def blind_vote(
             all samples.
         s: the number of workers of each group that may be Byzantine or fail.
         largest: the largest magnitude of an entry of a group's update; a larger one stops the run.
-        screen: leave out groups whose update is so many times longer than the median one, or as much farther from the
-            others; None: none.
+        screen: leave out groups whose update exceeds this multiple of the median norm, or of the median distance from
+            the others; None: no screening.
         forges: what Byzantine workers forge in a simulated attack. "update": the update, for which they also vote;
             "upload": the message that they send after an honest vote.
         learning_rate: factor of the optimizer's learning rate.

@@ -66,7 +66,12 @@ def _plan(
                 f"{name_in_recipes(code)}: every worker computes {held} gradients per step, each batch is computed by"
                 f" {held} workers",
             ),
-            ("results", "digests of all, and one copy of each winning result" if votes else "of all workers, to all"),
+            (
+                "results",
+                "digests of all, and one copy of each winning result"
+                if votes
+                else "every worker sends its result to all others",
+            ),
             ("data", "every worker reads all of it, whatever the partition"),
             *([] if exchange is None else _undetected(code, exchange, size)),
         ),
@@ -74,7 +79,7 @@ def _plan(
 
 
 def _undetected(code: Code, exchange: Exchange, size: int) -> list[tuple[str, str]]:
-    """Return a line on Byzantine workers that outvote a group: their forged result counts as the right one."""
+    """Return a summary line if a group has more Byzantine workers than the code withstands; else an empty list."""
     byzantine = exchange.adversary.byzantine(0, size) if exchange.adversary is not None else ()
     for group in code.groups(size) if isinstance(code, Repetition) else ():
         forging = [rank for rank in group if rank in byzantine]

@@ -80,12 +80,12 @@ async def decoupled_diloco(
 ) -> Tensor:
     """Train for a number of inner steps; the inner optimizer's state stays local.
 
-    When so many workers as the quorum have done all steps of a period, the others end theirs after the current step,
-    and send what they have. What comes later than the grace period is not lost: it is part of that worker's next
-    change. The run continues without a worker that fails, except rank 0.
+    Once a quorum of workers has done all steps of a period, the others end theirs after the current step, and send what
+    they have. A change that arrives after the grace period is not lost: it becomes part of that worker's next change.
+    The run continues without a worker that fails, except rank 0.
 
     Args:
-        outer_optimizer: acts on the mean change.
+        outer_optimizer: the optimizer that applies the mean change.
         period: after which steps to synchronise; a fixed period.
         steps: number of gradients that the fastest workers compute, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
@@ -148,7 +148,7 @@ class _Replica:
         self.parameters, self.local = leaf(shared, "parameters"), leaf(own, "local")
         self.synchronisations = int(leaf(shared, "synchronisations"))
         self.steps = int(leaf(own, "steps"))
-        """Those since the last change that the synchroniser has taken."""
+        """Local steps since the last change that the synchroniser has accepted."""
         self._outer, self._codec_state = branch(shared, "outer"), branch(own, "exchange")
 
     async def synchronise(self, step: int, optimizer: OuterOptimizer) -> None:

@@ -47,7 +47,7 @@ def _plan(size: int, *, period: Period, overlap: int = 0, keep: float = 0.5, fra
         raise RecipeError("`diloco` needs a fixed period, not an adaptive one", '[period]\nname = "every"\ntau = 50')
     require_steps(overlap)
     if not 0 <= keep <= 1:
-        raise RecipeError(f"`keep` is a share in [0, 1]; got {keep}", "keep = 0.5")
+        raise RecipeError(f"`keep` is a fraction in [0, 1]; got {keep}", "keep = 0.5")
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 1")
     return Plan(trainers=size)
@@ -84,7 +84,7 @@ async def _average(
 
 
 def _fragments(training: Training, exchange: Exchange, count: int) -> tuple[dict[str, slice], dict[str, Exchange]]:
-    """Return the place of each fragment in the parameters (d,), and how it is exchanged, by name."""
+    """Return each fragment's slice of the parameters (d,) and its exchange, by fragment name."""
     d = training.layout.numel
     places = {str(number): slice(d * number // count, d * (number + 1) // count) for number in range(count)}
     layouts = {name: training.layout.between(place.start, place.stop) for name, place in places.items()}
@@ -122,14 +122,14 @@ async def diloco(
     averaged without the outer optimizer.
 
     Args:
-        outer_optimizer: acts on the outer gradient.
+        outer_optimizer: the optimizer that applies the outer gradient.
         period: after which steps to synchronise; a fixed period. Each time, one fragment is synchronised.
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the inner optimizer's learning rate.
         overlap: inner steps between a synchronisation and its result; 0 waits for it.
-        keep: the share of a worker's own parameters that is kept at a synchronisation, in [0, 1]; has no effect without
-            overlap.
+        keep: the fraction of a worker's own parameters that is kept at a synchronisation, in [0, 1]; has no effect
+            without overlap.
         fragments: number of parts that are synchronised in turn, at least 1.
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
 
@@ -190,8 +190,8 @@ class _OuterGradient:
 
     Args:
         started: steps done when it was synchronised.
-        result: what the exchange returns; None after a restart.
-        value: None until it has been received.
+        result: the pending result of the exchange; None after a restart.
+        value: the outer gradient; None until it has been received.
     """
 
     started: int
@@ -233,7 +233,7 @@ class _Replica:
         self.pending[name] = _OuterGradient(done, self._node.spawn(averaging))
 
     async def _received(self, name: str) -> Tensor:
-        """Wait for a fragment's outer gradient."""
+        """Wait for a fragment's outer gradient, and return it."""
         pending = self.pending[name]
         if pending.value is None:
             assert pending.result is not None
@@ -250,6 +250,9 @@ class _Replica:
         await self._step(name, AVERAGE, {}, 0.0)
 
     async def _step(self, name: str, optimizer: OuterOptimizer, state: Tree, keep: float) -> Tree:
+        """Step a fragment of the outer parameters, merge it into the local ones, and return the optimizer's new
+        state.
+        """
         gradient, place = await self._received(name), self._places[name]
         del self.pending[name]
         buffers = self._training.layout.between(place.start, place.stop).buffers

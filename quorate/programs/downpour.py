@@ -32,7 +32,9 @@ from quorate.training.training import Training
 def _plan(size: int, *, period: Period, barrier: int = 100, exchange: Exchange | None = None, **_: Any) -> Plan:
     if stateful(period).needs:
         raise RecipeError(
-            "`downpour` never averages over all workers, which is when an adaptive period measures", 'name = "every"'
+            "`downpour` can't use an adaptive period, which measures when all workers average: it never averages over"
+            " all workers",
+            'name = "every"',
         )
     if exchange is not None:
         require_single_message("downpour", exchange, "local_sgd")
@@ -67,8 +69,8 @@ async def downpour(
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
-        barrier: steps between two moments at which all workers wait for one another: only there, a checkpoint is
-            possible. As many as `steps`: never.
+        barrier: steps between two barriers, at which all workers wait for one another; checkpoints are possible only
+            there. Equal to `steps`: no barrier before the end.
 
     Returns:
         The center (d,), bitwise equal on all workers.
@@ -120,5 +122,6 @@ async def downpour(
 
 
 def _add(center: Tensor, change: Tensor, _: int) -> tuple[Tensor, Tensor]:
+    """Add a worker's change to the center; the sum is both the reply and the new center."""
     after = center + change
     return after, after

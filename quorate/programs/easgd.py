@@ -42,7 +42,9 @@ def _plan(
 ) -> Plan:
     if stateful(period).needs:
         raise RecipeError(
-            "`easgd` never averages over all workers, which is when an adaptive period measures", 'name = "every"'
+            "`easgd` can't use an adaptive period, which measures when all workers average: it never averages over all"
+            " workers",
+            'name = "every"',
         )
     if not beta > 0:
         raise RecipeError(f"`beta` is the moving rate of the center, above 0; got {beta}", "beta = 0.9")
@@ -89,12 +91,12 @@ async def easgd(
         period: after which steps a worker synchronises with the center; it also does after its last step.
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
-        beta: moving rate: the center moves by this share of its mean distance to the workers, and each worker moves
+        beta: moving rate: the center moves by this fraction of its mean distance to the workers, and each worker moves
             towards the center by alpha = beta / size of its own distance.
         asynchronous: each worker synchronises on its own with the center, which rank 0 holds.
         learning_rate: factor of the optimizer's learning rate.
-        barrier: with `asynchronous`, steps between two moments at which all workers wait for one another: only there, a
-            checkpoint is possible. As many as `steps`: never.
+        barrier: steps between two barriers in an `asynchronous` run, at which all workers wait for one another;
+            checkpoints are possible only there. Equal to `steps`: no barrier before the end.
 
     Returns:
         The center (d,), bitwise equal on all workers.
@@ -114,6 +116,7 @@ async def easgd(
     optimizer_state, codec_state = branch(own, "optimizer"), branch(own, "exchange")
 
     def attract(center: Tensor, worker: Tensor, rank: int) -> tuple[Tensor, Tensor]:
+        """Return the old center as the reply, and the new center, moved towards a worker's parameters."""
         return center, center + alpha * training.relative_weight(rank) * (worker - center)
 
     hosts_center = asynchronous and node.rank == HOST

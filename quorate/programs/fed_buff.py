@@ -93,8 +93,8 @@ async def fed_buff(
     server, clients without a reply receive the latest model, unless their reply still arrives.
 
     Args:
-        settings: those that all federated programs share; a round is one update of the model. The algorithm must be one
-            whose server only averages.
+        settings: the settings that all federated programs share; a round is one update of the model. The algorithm must
+            be one whose server only averages.
         concurrency: number of clients that train at a time.
         buffer: K, number of replies that make an update.
         max_staleness: s above which a reply is rejected.
@@ -143,8 +143,8 @@ class _Buffer:
     Args:
         concurrency: number of clients that train at a time.
         size: K, number of replies that fill it.
-        max_staleness: updates of the model since the client of a reply received the model.
-        least: number of replies that are used when the deadline has passed.
+        max_staleness: the largest accepted number of model updates since a reply's client received the model.
+        least: minimum number of replies that suffices once the deadline has passed.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class _Buffer:
         self.busy |= dict.fromkeys(self._received & self.busy.keys(), version)
 
     async def fill(self, request: Request) -> list[Reply]:
-        """Return the replies of one update, in the order of clients.
+        """Keep clients training until the buffer has enough replies for one update; return them in client order.
 
         Raises:
             NoClientsLeft: if no client is left that could reply.
@@ -204,7 +204,9 @@ class _Buffer:
         return sorted(replies, key=lambda reply: (reply.client, reply.round))
 
     def _begin_anew_if_needed(self, version: int) -> bool:
-        """Empty the buffer if only clients can fill it that are too heavy for its secure sum; return whether so."""
+        """Empty the buffer if the remaining clients' weights are too large for its secure sum; return whether it
+        did.
+        """
         try:
             self._clients.require_unit(self._received)
         except UnitTooSmall as error:
@@ -214,7 +216,8 @@ class _Buffer:
         return False
 
     def _select(self, request: Request, ready: float) -> int:
-        """Let further clients train; before `ready`, only if there are enough for all vacancies.
+        """Select more clients and send them the request; before time `ready`, only if there are enough for all
+        vacancies.
 
         Returns:
             The number of vacancies that remain.
@@ -261,4 +264,5 @@ def _to_tensor(busy: Mapping[int, int], size: int) -> Tensor:
 
 
 def _from_tensor(versions: Tensor) -> dict[int, int]:
+    """Return the model version of each client that is training, from the tensor in a checkpoint."""
     return {client: version for client, version in enumerate(versions.tolist()) if version >= 0}

@@ -56,10 +56,13 @@ def _plan(
     if not 1 <= cohort <= size:
         raise RecipeError(f"`cohort` is a number of the {size} clients, at least 1; got {cohort}", f"cohort = {size}")
     if over_selection < 0:
-        raise RecipeError(f"`over_selection` is a share, not negative; got {over_selection}", "over_selection = 0.3")
+        raise RecipeError(
+            f"`over_selection` is a fraction of the cohort, and must not be negative; got {over_selection}",
+            "over_selection = 0.3",
+        )
     if not over_selection <= _MOST_OVER_SELECTION:
         raise RecipeError(
-            f"`over_selection` is a share of the cohort, at most {_MOST_OVER_SELECTION:g}; got {over_selection:g}",
+            f"`over_selection` is a fraction of the cohort, at most {_MOST_OVER_SELECTION:g}; got {over_selection:g}",
             "over_selection = 0.3",
         )
     if not 1 <= quorum <= cohort:
@@ -113,9 +116,9 @@ async def federated(
     order of clients, so that the result does not depend on the order in which they arrive.
 
     Args:
-        settings: those that all federated programs share.
+        settings: the settings that all federated programs share.
         cohort: number of replies that complete a round.
-        over_selection: share of the cohort that is selected in addition, against stragglers.
+        over_selection: the fraction of the cohort that is selected in addition, to make up for stragglers.
         partial: a client that is known to be too slow does only as many steps as it can before the deadline;
             `fed_nova` weights unequal numbers of steps correctly.
         late: "drop": cancel the requests of clients that miss their round; "buffer": add their replies to the next
@@ -185,11 +188,11 @@ async def federated(
 
 @dataclass(frozen=True)
 class RoundPolicy:
-    """When a round ends.
+    """The rules for when a round ends.
 
     Args:
         cohort: number of replies that complete it.
-        over_selection: share of the missing replies for which further clients are selected.
+        over_selection: the fraction of the missing replies for which extra clients are selected.
         quorum: minimum number of replies.
         max_staleness: rounds that an accepted reply may be late.
         drawn: the number of selected clients is random: all of them are waited for, and nobody replaces them.
@@ -207,13 +210,13 @@ class Round:
     """One synchronous round, until enough replies are accepted, or its deadline has passed.
 
     Args:
-        request: what its clients receive.
-        replies: accepted replies to it.
+        request: the request that the round's clients receive.
+        replies: accepted replies to this round's request.
         late: accepted replies to earlier rounds.
         attempts: requests of this round that each client has received.
         pending: clients that may still reply.
         settled: clients that have replied, or are to receive no further request.
-        selected: clients have been selected, maybe none.
+        selected: whether the selection has taken place, even if it chose no client.
         closed: no further clients can join.
         complete: it had ended before a crash of the server.
     """
@@ -233,7 +236,7 @@ class Round:
 
     @property
     def number(self) -> int:
-        """Counted from 0."""
+        """The round's number, counted from 0."""
         return self.request.round
 
     def resume(self) -> None:
@@ -340,9 +343,11 @@ class Round:
         return True
 
     def _select(self, candidates: list[int], count: int) -> None:
+        """Select `count` of the candidates, and send them the round's request."""
         self._send(self.clients.select(candidates, count, self.number, sum(self.attempts.values())))
 
     def _send(self, selected: Sequence[int]) -> None:
+        """Send the round's request to clients, and mark them as pending."""
         self.selected = True
         for client in selected:
             self.attempts[client] = self.attempts.get(client, 0) + 1

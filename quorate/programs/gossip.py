@@ -73,13 +73,13 @@ def _plan(
 
 
 def default_consensus_step(codec: Codec, d: int = 1 << 20) -> float:
-    """Return a consensus step for a codec: the share of an update that its messages are known to contain.
+    """Return a codec's default consensus step: the fraction of an update that its messages are known to contain.
 
-    A codec that sends an entry every 1 / delta steps moves it as often by outdated values, so that a step of several
-    delta overshoots. The proof of the source asks for smaller steps, and its experiments were tuned.
+    If a codec sends an entry only every 1 / delta steps, the entry is moved by outdated values in between, so a step of
+    several delta overshoots. The source's proof requires smaller steps, and its experiments were tuned.
 
     Raises:
-        RecipeError: if no such share is known of the codec.
+        RecipeError: if this fraction is not known for the codec.
     """
     gaussian_bound = getattr(codec.codec if isinstance(codec, DeltaCodec) else codec, "bell_shaped_bound", None)
     error = codec.bound(d)
@@ -87,7 +87,7 @@ def default_consensus_step(codec: Codec, d: int = 1 << 20) -> float:
         error = gaussian_bound(d)
     if error >= 1:
         raise RecipeError(
-            f"the compression error of {codec} is not known, so that no default consensus step follows from it",
+            f"the compression error of {codec} is not known, so there is no default consensus step",
             "consensus_step = 0.1 in [program]",
         )
     return 1 - error
@@ -116,7 +116,7 @@ async def gossip(
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
         consensus_step: how far a worker moves towards its neighbours, in (0, 1]; has no effect if the codec is
-            lossless. None: the share of an update that the codec's messages are known to contain.
+            lossless. None: the fraction of an update that the codec's messages are known to contain.
 
     Returns:
         The mean of the replicas (d,), bitwise equal on all workers.
@@ -151,7 +151,7 @@ async def gossip(
 async def _average(
     node: Node, exchange: Exchange, topology: Topology, parameters: Tensor, codec_state: Tree, context: StepContext
 ) -> tuple[Tensor, Tree]:
-    """Return the weighted mean (d,) of the parameters of a worker and its neighbours."""
+    """Exchange parameters with the neighbours; return the weighted mean (d,) and the codec's new state."""
     message, codec_state = exchange.encode(parameters.clone(), codec_state, context)
     neighbors = topology(node.rank, node.size, context.step)
     like = exchange.emits(parameters)
@@ -180,7 +180,7 @@ async def _approach(
     context: StepContext,
     consensus_step: float,
 ) -> tuple[Tensor, Tree]:
-    """Return a worker's parameters (d,), moved towards the weighted mean of the public copies."""
+    """Exchange compressed differences, and move the parameters (d,) towards the weighted mean of the public copies."""
     codec_state, copies = branch(state, "said"), leaf(state, "heard")  # the copies as their weighted sum (d,)
     message, codec_state = exchange.encode(parameters - leaf(codec_state, "public"), codec_state, context)
     neighbors = topology(node.rank, node.size, context.step)

@@ -46,7 +46,7 @@ AVERAGE, UNCOMPRESSED = Sgd(), Identity()
 def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period, sites: Sites, **_: object) -> Plan:
     if stateful(period).needs or stateful(site_period).needs:
         raise RecipeError(
-            "`hierarchical_local_sgd` needs fixed periods, no adaptive ones", '[period]\nname = "every"\ntau = 32'
+            "`hierarchical_local_sgd` needs fixed periods, not adaptive ones", '[period]\nname = "every"\ntau = 32'
         )
     if exchange.aggregator is not mean or exchange.adversary is not None:
         what = "an attack" if exchange.adversary is not None else "a robust aggregator"
@@ -100,9 +100,9 @@ async def hierarchical_local_sgd(
     After the last step, all workers average. Steps of an incomplete period do so without the outer optimizer.
 
     Args:
-        outer_optimizer: acts on the mean change of all sites.
+        outer_optimizer: the optimizer that applies the mean change of all sites.
         site_period: after which steps the workers of a site average; a fixed period.
-        site_codec: compresses what they exchange; [[codec]] is for the exchange between sites.
+        site_codec: the codec for exchanges within a site; [[codec]] is for the exchange between sites.
         period: after which steps all sites average; a fixed period.
         sites: which workers have fast links between them.
         steps: number of gradients that each worker computes, at least 1.
@@ -141,14 +141,15 @@ async def hierarchical_local_sgd(
 
 @dataclass(frozen=True)
 class _Stages:
-    """The two exchanges of a worker.
+    """A worker's two averaging stages: within its site, and between sites.
 
     Args:
-        site: the workers of its site.
-        counterparts: those of all sites that average the same part of the parameters; None if others do it.
-        parts: the entries that each worker of a site averages with its counterparts.
-        inner: how a site's workers exchange changes.
-        outer: how counterparts do.
+        site: the node of the workers in this worker's site.
+        counterparts: the node of the workers, one per site, that average the same slice of the parameters; None if this
+            worker has no slice.
+        parts: the slice of the parameters that each worker of a site averages with its counterparts.
+        inner: the exchange within a site.
+        outer: the exchange between counterparts.
     """
 
     training: Training
@@ -162,7 +163,7 @@ class _Stages:
 
     @classmethod
     def of(cls, node: Node, training: Training, exchange: Exchange, site_codec: Codec, sites: Sites) -> _Stages:
-        """Return the stages of a worker, whose groups connect now."""
+        """Connect this worker's site and counterpart groups, and build both stages."""
         groups, d = sites.of(node.size), training.layout.numel
         own = next(site for site in groups if node.rank in site)
         place, count = own.index(node.rank), min(map(len, groups))
@@ -183,7 +184,9 @@ class _Stages:
         )
 
     def init(self, parameters: Tensor) -> dict[str, Tensor | Tree]:
-        """Return this worker's state of both exchanges; `average` is what its site had in common last."""
+        """Return this worker's initial state for both exchanges; with a lossy site codec, also the site's last
+        `average`.
+        """
         codecs: dict[str, Tensor | Tree] = {
             "within": self.inner.init(parameters),
             "between": {} if self.counterparts is None else self.outer.init(parameters[self._part]),
@@ -195,13 +198,14 @@ class _Stages:
 
     @property
     def _part(self) -> slice:
+        """The slice of the parameters that this worker averages between sites."""
         return self.parts[self.site.rank]
 
     def _context(self, node: Node, step: int, *purpose: str | int) -> StepContext:
         return StepContext(step, node.rank, node.size, self.training.rand.fold(*purpose))
 
     async def within(self, own: Tree, step: int) -> Tree:
-        """Return this worker's state, in which `parameters` (d,) are the average of the site's workers."""
+        """Average the parameters (d,) over this worker's site, and return the worker's updated state."""
         if self.site.size == 1:
             return own
         parameters, codecs = leaf(own, "parameters"), branch(own, "exchange")
@@ -215,10 +219,11 @@ class _Stages:
         return {**own, "parameters": average.clone(), "average": average}
 
     async def between(self, outer: Tensor, own: Tree, step: int) -> tuple[Tensor, Tree]:
-        """Return how far the mean of all sites is from the outer parameters (d,), and this worker's state.
+        """Return the outer gradient (d,), i.e. the outer parameters minus the mean of all sites, and the worker's
+        state.
 
         Args:
-            own: with `parameters` that the workers of a site have in common.
+            own: this worker's state, whose `parameters` have already been averaged within the site.
         """
         change, codecs = outer - leaf(own, "parameters"), branch(own, "exchange")
         gathered = change.new_zeros(max(part.stop - part.start for part in self.parts))  # all must send equally much

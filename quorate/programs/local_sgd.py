@@ -1,7 +1,7 @@
 """Local SGD: each worker trains on its own, and all average their parameters at the end of each period.
 
-With a lossy codec, workers average the change of their parameters since the last synchronisation, when all held the
-same parameters bit by bit. With `overlap`, the average travels while workers go on.
+With a lossy codec, workers average the change of their parameters since the last synchronisation, when all held bitwise
+equal parameters. With `overlap`, the average is exchanged while workers continue training.
 
 Sources: Stich, "Local SGD converges fast and communicates little", ICLR 2019, algorithm 1; Basu, Data, Karakus and
 Diggavi, "Qsparse-local-SGD: distributed SGD with quantization, sparsification, and local computations", NeurIPS 2019,
@@ -85,8 +85,8 @@ async def local_sgd(
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
-        overlap: local steps while an average travels, at most those of a period: a worker then adds the steps that it
-            has made since. 0 waits for it.
+        overlap: number of local steps taken while an average is being exchanged, at most a period; a worker then adds
+            its progress since. 0: wait for the average.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.

@@ -62,7 +62,7 @@ def server_plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
-    """Return which ranks serve and which train; see `parameter_server`.
+    """Validate the parameter server's settings, and return the `Plan` of which ranks serve and which train.
 
     Raises:
         RecipeError: if the settings don't fit together.
@@ -139,8 +139,8 @@ async def parameter_server(
         backup: number of gradients per round, the last to arrive, that are not waited for; only with staleness 0. A
             worker whose gradient is late continues with the current step.
         learning_rate: factor of the optimizer's learning rate.
-        barrier: with `staleness` or `backup`, steps between two moments at which all workers wait for one
-            another: only there, a checkpoint is possible. As many as `steps`: never.
+        barrier: steps between two barriers in a run with `staleness` or `backup`, at which all workers wait for one
+            another; checkpoints are possible only there. Equal to `steps`: no barrier before the end.
 
     Returns:
         The parameters (d,), bitwise equal on all ranks.
@@ -164,6 +164,7 @@ async def parameter_server(
     parameters, codec_states = leaf(shared, "parameters"), dict(branch(own, "exchange"))
 
     def commit_as_server(clock: int, optimizer_state: Tree) -> None:
+        """Commit a step with only the optimizer state, on a server rank that does not train."""
         node.commit(clock, nan, {}, {"optimizer": optimizer_state})
 
     # With backup workers, each server may go on without another one's gradient. If they all waited for parameters then,

@@ -69,7 +69,7 @@ def _plan(
     copies, stages, within = mesh.shape(size)
     if within > 1 and optimizer is not None and not optimizer.without_clipping.elementwise:
         raise RecipeError(
-            f"`{optimizer.name}` needs whole layers, but workers hold shares of them",
+            f"`{optimizer.name}` needs whole layers, but workers hold shards of them",
             "`adamw`, or within = 1 in [mesh]",
         )
     chosen = "as many micro-batches as take the least time" if micro_batches == "auto" else None
@@ -81,8 +81,8 @@ def _plan(
         )
     if activation_codec is not None and activation_codec.init(torch.zeros(16)):
         raise RecipeError(
-            f"{activation_codec} adds what it left out of one batch to the next, whose activations are those of other"
-            " samples",
+            f"{activation_codec} carries the compression error of one batch over to the next, whose activations belong"
+            " to other samples",
             "leave out `error_feedback` in [[activation_codec]]",
         )
     checked(schedule, stages, micro_batches)
@@ -143,7 +143,10 @@ async def pipeline(
         The parameters of this worker's parts.
     """
     if micro_batches == "auto":
-        raise RecipeError("`auto` is resolved before a run, for its machines", "micro_batches = 4")
+        raise RecipeError(
+            '`micro_batches = "auto"` must be resolved to a number for the machines before the program runs',
+            "micro_batches = 4",
+        )
     place = mesh.place(node.rank, node.size)
     line, copies, group = (node.among(mesh.ranks(node.size, place, name)) for name in ("stage", "data", "within"))
     divided = division(training, schedule, micro_batches, cut, line.size)
@@ -200,12 +203,12 @@ async def pipeline(
 
 
 def _stepped(update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float) -> tuple[Tensor, Tree]:
-    """Step with a gradient that the optimizer neither changes nor keeps."""
+    """Apply an optimizer update with a gradient buffer that will be reused, so it is neither modified nor kept."""
     return update(parameters, total.flat, state, factor)
 
 
 def _restored(node: Node, stage: ModelStage, exchange: Exchange, *, averages: bool) -> tuple[int, Tree]:
-    """Return the steps done and this worker's state, of which no further copy is kept."""
+    """Restore this worker's state from a checkpoint, or initialise it; return the steps done and the state."""
     initial = stage.initial()
     begun: dict[str, Tensor | Tree] = {"part": initial, "optimizer": {}, "exchange": exchange.init(initial)}
     if averages:
@@ -224,11 +227,11 @@ def _pipeline(
     weights: Sequence[float],
     channel: ActivationChannel,
 ) -> StageWorker:
-    """Build this worker's parts of a model.
+    """Build this worker's parts of the model, and the `StageWorker` that runs them.
 
     Args:
         group: the workers that divide the layers of this stage.
-        weights: of their shares.
+        weights: relative sizes of these workers' shards.
     """
     held, holders, units = divided
     work = [max(sum(training.costs[unit] for unit in part), 1e-9) for part in units]
@@ -258,7 +261,7 @@ def division(training: DividedTraining, schedule: Schedule, micro_batches: int, 
 
 
 async def _clipped(line: Node, passes: PartPasses, gradient: Tensor, most: float) -> Tensor:
-    """Scale a gradient, but not the changes of buffers, if the norm of the whole model's exceeds a limit."""
+    """Clip this stage's gradient in place by the whole model's gradient norm; buffer changes are not scaled."""
     trained = gradient[: passes.stage.layout.parameters.numel]
     norm = float((await line.all_reduce(await passes.squares(trained))).sqrt())
     if norm > most:

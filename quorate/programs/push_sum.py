@@ -41,7 +41,7 @@ def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **
 
 
 async def _unbiased(node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree) -> Tensor:
-    """Return the sum of the biased parameters over the sum of the weights (d,)."""
+    """Return the model (d,): the sum of all workers' biased parameters divided by the sum of their push-sum weights."""
     total, weight = (
         await node.all_reduce(leaf(own, "biased").clone()),
         await node.all_reduce(leaf(own, "weight").clone()),
@@ -68,8 +68,9 @@ async def push_sum(
     penalty is part of the gradient and not affected.
 
     Args:
-        topology: from whom a worker receives in a step. Each sender divides the weights that its receivers give it by
-            their sum, so that any strongly connected graph will do, or one that is connected over its period.
+        topology: the directed graph that says which workers each one receives from in a step. Each sender normalises
+            the weights that its receivers give it, so any strongly connected graph works, as does one that is connected
+            over its period.
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
@@ -123,6 +124,6 @@ async def push_sum(
 
 
 def _shares(receivers: Neighbors) -> dict[int, float]:
-    """Return the share of its parameters that a worker sends to each receiver; the shares sum to 1."""
+    """Return the fraction of its parameters that a worker sends to each receiver; the fractions sum to 1."""
     total = sum(weight for _, weight in receivers)
     return {peer: weight / total for peer, weight in receivers}

@@ -126,7 +126,9 @@ async def _gradients(
     at: StepContext,
     held: Sequence[int],
 ) -> list[Tensor] | None:
-    """Return the gradients (d,) that a worker sends for some batches; None if it sends nothing."""
+    """Return the gradients (d,) that this worker sends for the `held` batches, forged if Byzantine; None for
+    nothing.
+    """
     coming = [node.compute(replicas.gradient, parameters, batches, each, samples=batches[each].size) for each in held]
     gradients = [(await each)[1] for each in coming]
     if held and adversary is not None and node.rank in adversary.byzantine(at.step, at.size):

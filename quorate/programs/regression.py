@@ -120,13 +120,16 @@ async def regression(
     widths = [Feature.model_validate(each).width for each in training.task.settled["features"][:-1]]
 
     def to_parameters(model: FittedModel) -> Tensor:
+        """Convert a fitted regression into the flat parameters (d,) of the task's model."""
         return torch.from_numpy(compute_parameters(model, widths)).to(initial)
 
     def commit(model: FittedModel) -> None:
+        """Commit a round of the fit, with the negative objective per row as its loss."""
         found = model.state.derivatives
         rounds.commit(math.nan if found is None else -found.objective / model.problem.rows, to_parameters(model))
 
     async def run_unless_withheld(procedure: Procedure[T]) -> T | None:
+        """Run a procedure; if its statistics are unavailable, note the reason and return None."""
         try:
             return await rounds.run(procedure)
         except StatisticsUnavailable as error:

@@ -1,4 +1,4 @@
-"""Sharded data parallelism (ZeRO): synchronous SGD in which each worker keeps a share of the training's state only.
+"""Sharded data parallelism (ZeRO): synchronous SGD in which each worker keeps only a shard of the training state.
 
 `shards` says what is divided among the n workers. Bytes per parameter for Adam in float32, besides activations:
 
@@ -56,7 +56,7 @@ def _plan(
 ) -> Plan:
     if shares and (len(shares) != size or min(shares) < 0 or not 0 < sum(shares) < float("inf")):
         raise RecipeError(
-            f"`shares` gives each of the {size} workers a number from 0, and not 0 to all; got {list(shares)}",
+            f"`shares` needs one non-negative number for each of the {size} workers, not all 0; got {list(shares)}",
             f"shares = {[1] * size}, or leave it out for equal shares",
         )
     if exchange is not None:
@@ -91,9 +91,10 @@ async def sharded_sgd(
     Args:
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
-        shards: what is divided among the workers.
-        shares: relative sizes of the workers' shares, for machines of unequal memory; none: all are equal. An optimizer
-            that is not elementwise, such as `lamb`, needs whole parameters: shares are then as near as possible.
+        shards: which state is sharded over the workers: optimizer states, also gradients, or also parameters.
+        shares: relative sizes of the workers' shards, for machines of unequal memory; empty: all are equal. An
+            optimizer that is not elementwise, such as `lamb`, needs whole parameter tensors: the sizes are then as near
+            as possible.
         learning_rate: factor of the optimizer's learning rate.
 
     Returns:
@@ -108,10 +109,10 @@ async def sharded_sgd(
 
 
 class _Steps:
-    """The optimizer's steps on a worker's shares.
+    """Applies the optimizer's steps to one worker's shards of the parameters.
 
     Args:
-        ends: of the workers' shares, from 0 to 1.
+        ends: the boundaries of the workers' shards, as fractions from 0 to 1.
         total: the number of the model's parameters.
     """
 
@@ -122,26 +123,26 @@ class _Steps:
         self._optimizer, self.clip_norm = optimizer.without_clipping, optimizer.clip_norm
 
     def divide(self, layout: Layout, start: int = 0) -> list[int]:
-        """Return how many entries of a part of the model each worker has; `start` is the number of those before."""
+        """Return how many elements of a model part each worker holds; `start` is the number in earlier parts."""
         if self._optimizer.elementwise:
             return entries(layout, self._ends)
         return whole_parameters(layout, self._ends, start, self._total)
 
     def update(self, share: Layout) -> Update | None:
-        """Return the optimizer's step for a share; None if it is empty."""
+        """Return the optimizer's update function for a shard; None if the shard is empty."""
         return self._optimizer.update(share) if share.numel else None
 
     async def __call__(
         self, update: Update | None, share: Tensor, gradient: Tensor, state: Tree, step: int
     ) -> tuple[Tensor, Tree]:
-        """Return a share's parameters and the optimizer's state after a step; all but the gradient are given away."""
+        """Step a shard, and return its new parameters and optimizer state; the old ones may be overwritten."""
         if update is None:
             return share, state
         factor = self._learning_rate(step, self._node.size)
         return await self._node.compute(update.at(step), share, gradient, state, factor, donate=True)
 
     async def clip(self, gradients: Sequence[Tensor], layouts: Sequence[Layout]) -> Sequence[Tensor]:
-        """Return this worker's shares of a gradient, scaled if the norm of the whole one exceeds the limit."""
+        """Clip this worker's gradient shards by the norm of the whole gradient over all workers."""
         if self.clip_norm is None:
             return gradients
         trained = [each[: layout.parameters.numel] for each, layout in zip(gradients, layouts, strict=True)]
@@ -158,7 +159,7 @@ class _Steps:
 
 
 def _scaled(gradient: Tensor, layout: Layout, factor: float) -> Tensor:
-    """Return a gradient times a factor, without the changes of buffers."""
+    """Return a copy of a gradient multiplied by a factor; its buffer entries are not scaled."""
     gradient = gradient.clone()
     gradient[: layout.parameters.numel] *= factor
     return gradient
@@ -167,7 +168,7 @@ def _scaled(gradient: Tensor, layout: Layout, factor: float) -> Tensor:
 async def _with_whole_model(
     node: Node, training: Training, exchange: Exchange, advance: _Steps, steps: int, batch: int | Literal["full"]
 ) -> Tensor:
-    """Train a model of which each worker has all parameters: stage 1."""
+    """Train with ZeRO stage 1: each worker has all parameters, and only the optimizer state is sharded."""
     sizes = advance.divide(training.layout)
     first, last = sum(sizes[: node.rank]), sum(sizes[: node.rank + 1])
     layout = training.layout.between(first, last)
@@ -198,7 +199,7 @@ async def _with_divided_model(
     *,
     keep: bool,
 ) -> PartOfModel:
-    """Train a model whose parts are gathered when they compute: stages 2, where they stay meanwhile, and 3."""
+    """Train with ZeRO stage 2 or 3: parts are gathered for computing and, with `keep`, kept until the backward pass."""
     model = ShardedModel(node, training, advance.divide, keep=keep)
     layouts = [model.layout_of_share(number) for number in range(len(model.parts))]
     updates, initial = [advance.update(layout) for layout in layouts], dict(_numbered(model.initial))
@@ -210,6 +211,7 @@ async def _with_divided_model(
     del own
 
     async def apply(step: int, number: int, gradient: Tensor) -> None:
+        """Step the optimizer on this worker's shard of one part."""
         shares[number], states[number] = await advance(updates[number], shares[number], gradient, states[number], step)
 
     whole = WholeBatch(node, training, exchange, batch)
@@ -219,6 +221,7 @@ async def _with_divided_model(
         context, gradients = StepContext(step, node.rank, node.size, training.rand), dict[int, Tensor]()
 
         async def collect(number: int, gradient: Tensor, into: dict[int, Tensor] = gradients) -> None:
+            """Store a part's gradient shard, so that all can be clipped together before the step."""
             into[number] = gradient
 
         use: Callable[..., Any] = partial(apply, step) if advance.clip_norm is None else collect
@@ -237,4 +240,5 @@ async def _with_divided_model(
 
 
 def _numbered(values: Sequence[Any]) -> Any:
+    """Return (index as a string, value) pairs, for storing a sequence in a state tree."""
     return ((str(number), value) for number, value in enumerate(values))

@@ -94,8 +94,8 @@ async def sparse_server(
         staleness: number of steps that a worker may be ahead of the slowest one when it pulls rows: 0, a whole number,
             or inf.
         learning_rate: factor of the optimizer's learning rate.
-        barrier: with `staleness`, steps between two moments at which all workers wait for one another: only there, a
-            checkpoint is possible. As many as `steps`: never.
+        barrier: steps between two barriers in a run with `staleness`, at which all workers wait for one another;
+            checkpoints are possible only there. Equal to `steps`: no barrier before the end.
         storage: "sparse": a server holds the touched rows in a hash table, which grows with them. "dense": it allocates
             all its rows at the start, those whose ids leave its remainder modulo `servers`; memory is then fixed, and
             steps are faster.
@@ -138,10 +138,11 @@ async def sparse_server(
     like = Ragged((no_rows, torch.zeros(1, dtype=torch.int64)))
 
     def load(step: int) -> Awaitable[SparseBatch] | None:
+        """Start loading this worker's batch for a step; return None after the last step."""
         return node.compute(training.batch, node.rank, step, batch, servers, is_dense) if step < steps else None
 
     async def push_and_pull(gradients: Sequence[Tensor], ids: Sequence[Tensor], clock: int) -> tuple[Tensor, int]:
-        """Push gradients and pull rows, both by server; return the rows, and the clock that all workers have
+        """Push gradients to, and pull rows from, each server; return the rows, and the clock that all workers have
         reached.
         """
         pulling = [node.recv(rank, like, PULL) for rank in hosts]
@@ -188,7 +189,7 @@ async def sparse_server(
 
 
 async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_remainder: bool) -> Tensor:
-    """Return the rows (k, width) of ids (k,), which may be many, without creating any."""
+    """Fetch the rows (k, width) for any number of ids (k,) from the servers, without creating missing rows."""
     by_server, places = split_by_server(ids, len(hosts), by_remainder)
     rows = []
     for rank, wanted in zip(hosts, by_server, strict=True):
@@ -200,7 +201,7 @@ async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_r
 
 
 async def _end(node: Node, hosts: list[int], no_rows: Tensor) -> list[Rows]:
-    """End all servers; return all rows that were touched, in parts."""
+    """Stop all servers, and receive all their touched rows, in several parts."""
     like = Ragged((torch.empty(0, dtype=torch.int64), no_rows, torch.zeros(1, dtype=torch.int64)))
     parts = []
     for rank in hosts:

@@ -64,6 +64,7 @@ def _plan(
 
 
 def _require_divisible(training: Training, *, cut: int, last: int, **_: object) -> None:
+    """Raise if the model can't be split into the clients' and the server's layers at these cuts."""
     split_model(training, cut, last)
 
 
@@ -88,8 +89,8 @@ async def split_learning(
     Args:
         steps: number of updates, at least 1.
         batch: samples per client and step; "full": all samples of the client.
-        cut: number of first layers that the clients have; layers are the children of the model, if it does no more than
-            to apply them in order, else those that its method `forward` calls.
+        cut: number of first layers that the clients have. The layers are the model's children if it only applies them
+            in order, else the modules that its `forward` calls.
         last: number of last layers that the clients have, too; they then keep their labels (U-shaped).
         parallel: all clients train in each step, and their gradients are averaged (SplitFed); else they take turns.
         noise: standard deviation of Gaussian noise on the activations that are sent.
@@ -142,7 +143,7 @@ async def split_learning(
 async def _serve(
     split: SplitBatch, parameters: Tensor, clients: Sequence[int], step: int
 ) -> tuple[float, dict[int, Tensor]]:
-    """Return the mean loss of a step and the gradients of the server's layers, by client."""
+    """Serve each client's batch of a step; return the mean loss, and the server's gradients by client."""
     losses, gradients = list[float](), dict[int, Tensor]()
     for client in clients:
         with suppress(Departed):
@@ -154,7 +155,9 @@ async def _serve(
 async def _train_with_others(
     split: SplitBatch, parameters: Tensor, clients: Sequence[int], step: int
 ) -> tuple[float, dict[int, Tensor]]:
-    """Send the clients' parameters to those that train in a step; return rank 0's loss, and the gradients by client."""
+    """As rank 0, send the clients' parameters to those that train in a step; return its own loss, and all their
+    gradients.
+    """
     node, loss, gradients = split.node, nan, dict[int, Tensor]()
     others = [client for client in clients if client]
     sending = [node.send(client, (parameters,), PARAMETERS) for client in others]
@@ -178,7 +181,7 @@ def _average(gradients: dict[int, Tensor], weights: Sequence[float] | None) -> T
 
 
 async def _whole(node: Node, parameters: Tensor, of_clients: JoinedParts, parts: Sequence[ModelPart]) -> Tensor:
-    """Send the server's parameters to rank 0, and return there those of the whole model (d,)."""
+    """Send the server's parameters to rank 0, which returns the whole model's (d,); the server returns its own."""
     if node.rank:
         await node.send(0, (parameters,), SERVER_PART)
         return parameters

@@ -1,4 +1,4 @@
-"""Vertical split learning: several parties have other columns of the same rows, such as data on the same people.
+"""Vertical split learning: several parties have different columns of the same rows, such as data on the same people.
 
 Each party applies its own layers to its columns. Rank 0, which has the labels, joins the outputs, applies the top
 model, and returns the derivatives of the loss. If the tables have keys, the parties first find the rows that all of
@@ -158,17 +158,17 @@ def _tables(training: Training, size: int) -> PartyTables:
     data = training.task.train
     if not isinstance(data, PartyData):
         raise RecipeError(
-            "`vertical_split_learning` needs a task whose columns lie with several parties",
+            "`vertical_split_learning` needs a task whose columns are split among several parties",
             'name = "vertical_table" in [task]',
         )
     names = data.tables.names
     if len(names) != size:
-        raise RecipeError(f"the task has {len(names)} parties, {', '.join(names)}, but the run {size} workers")
+        raise RecipeError(f"the task has {len(names)} parties, {', '.join(names)}, but the run has {size} workers")
     return data.tables
 
 
 async def _common_rows(node: Node, tables: PartyTables, device: torch.device) -> PartyRows:
-    """Return the rows that all parties have, as this one has them, in an order that all share.
+    """Return this party's data for the rows that all parties have, in an order that all share.
 
     Raises:
         DataError: if there are none.
@@ -196,7 +196,7 @@ def _secret(layout: Layout, initial: Tensor, secret: Rand) -> Tensor:
 
 @contextmanager
 def _naming(names: Sequence[str], rank: int) -> Iterator[None]:
-    """Name the party that has failed, as far as this one can know."""
+    """Turn a `Departed` error in the block into a `RunError` that names the party that has left."""
     try:
         yield
     except Departed as error:

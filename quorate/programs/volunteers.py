@@ -1,4 +1,4 @@
-"""Training with large batches on whoever is there: volunteers of unknown speed, who come and go, and may be malicious.
+"""Large-batch training on volunteers' machines, which have unknown speeds, come and go, and may be malicious.
 
 A step ends when the replies hold enough samples, whoever has computed them. Each client computes as many as it can
 until then, and receives the next model. Gradients that arrive too late for their step are used in a later one.
@@ -59,10 +59,10 @@ def _plan(
     **_: object,
 ) -> Plan:
     if batch < 1:
-        raise RecipeError(f"`batch` is the samples of a step, at least 1; got {batch}", "batch = 1024")
+        raise RecipeError(f"`batch` is the number of samples per step, at least 1; got {batch}", "batch = 1024")
     if not 1 <= micro_batch <= batch:
         raise RecipeError(
-            f"`micro_batch` is the samples of a forward pass, from 1 to `batch` ({batch}); got {micro_batch}",
+            f"`micro_batch` is the number of samples per forward pass, from 1 to `batch` ({batch}); got {micro_batch}",
             f"micro_batch = {min(16, batch)}",
         )
     if max_staleness < 1:
@@ -124,7 +124,7 @@ async def volunteers(
     """Train for a number of steps.
 
     Args:
-        optimizer: of the server, which steps with the mean gradient.
+        optimizer: the server's optimizer, which steps with the mean gradient.
         steps: number of updates of the model, at least 1.
         batch: samples of a step, of all clients together; the last reply of a step may add some more.
         micro_batch: samples of a forward pass on a client's machine.
@@ -178,9 +178,9 @@ class _Gradients:
     """
 
     patience: float
-    """Seconds without a client that works after which the run ends."""
+    """Seconds without a working client after which the run ends."""
     reuses: bool
-    """Whether a further version has the same message."""
+    """Whether a new version with unchanged parameters can reuse the previous broadcast's tensors."""
 
     def __init__(
         self,
@@ -226,10 +226,10 @@ class _Gradients:
         self._replies = [(reply, None) for reply in self._server.accepted()]
 
     async def collect(self, step: int) -> list[Reply]:
-        """Return the replies of a step, in the order of clients.
+        """Keep clients computing until the replies hold enough samples for a step; return them in client order.
 
         Raises:
-            NoClientsLeft: if nobody is there.
+            NoClientsLeft: if no client is present, or all fail, for `patience` seconds.
         """
         self._broadcast, self._gives_up = None, None  # the model has changed
         self._failed.clear()
@@ -254,6 +254,9 @@ class _Gradients:
         return [reply for reply, _ in found]
 
     def _present(self) -> list[int]:
+        """Return the connected clients that are neither excluded nor paused, after resetting the records of
+        newcomers.
+        """
         now, present = self._server.now(), self._server.present()
         for client in self._participants.newcomers(present):
             self._forget(client)
@@ -261,7 +264,7 @@ class _Gradients:
         return [client for client in present if client not in self._excluded and client not in paused]
 
     def _forget(self, client: int) -> None:
-        """Forget a client whose number another one has got; its replies still count."""
+        """Reset the records of a client number that now belongs to a new volunteer; its earlier replies still count."""
         self._excluded.discard(client)
         self._audits.known.discard(client)
         self._shares.forget(client)
@@ -270,7 +273,7 @@ class _Gradients:
         self._former |= {(reply.client, reply.round) for reply, _ in self._replies if reply.client == client}
 
     def _pause(self, client: int, why: str) -> None:
-        """Record a failure; from the second one on, the client is asked again after a while, which doubles."""
+        """Record a client's failure; from the second one on, pause the client with exponential back-off."""
         failed = self._failed[client] = self._failed.get(client, 0) + 1
         self._failures = [*self._failures, f"client {client}: {why}"][-_REASONS:]
         if failed > 1:
@@ -289,7 +292,7 @@ class _Gradients:
         }
 
     def _send_requests(self, step: int, held: float) -> None:
-        """Let free clients compute what is missing of a step, of which so many samples are there."""
+        """Ask idle clients to compute the samples that a step still lacks, given that `held` have arrived."""
         now = self._server.now()
         for client, samples in self._shares.divide(self._present(), held, now).items():
             if self._broadcast is None or client in self._received:
@@ -302,7 +305,7 @@ class _Gradients:
             self._first += samples
 
     def _publish(self, step: int) -> None:
-        """Make a new version of the model, perhaps with the same parameters."""
+        """Create a new model version to broadcast, even if the parameters have not changed."""
         self._version = max(self._version, step)
         last = self._broadcast
         tensors = last.tensors if last is not None and self.reuses else self._model.broadcast(self._version)
@@ -310,7 +313,7 @@ class _Gradients:
         self._version += 1
 
     async def _take_reply(self, step: int) -> None:
-        """Wait for a reply, or for a client that arrives.
+        """Wait for the next reply and handle it, or wait for a client to arrive.
 
         Raises:
             NoClientsLeft: if there is neither for `patience` seconds, or all clients fail.
@@ -335,6 +338,7 @@ class _Gradients:
                 await server.arrivals(min([self._gives_up, *(each for each in self._paused.values() if each > now)]))
 
     def _accept_or_reject(self, reply: Reply, step: int) -> None:
+        """Accept a reply unless it is stale, invalid, forged, from an excluded client, or its request was lost."""
         server, request = self._server, self._server.request(reply)
         samples = None if request is None else int(request.numbers[SAMPLES])
         self._shares.replied(reply.client, server.now())
@@ -345,7 +349,7 @@ class _Gradients:
         if reply.client in self._excluded:
             server.refuse(reply, _FORGER)
         elif step - received > self._max_staleness:
-            server.refuse(reply, f"it is based on the model of step {received}, which is at step {step}")
+            server.refuse(reply, f"it is based on the model of step {received}, but the model is now at step {step}")
         elif (error := self._model.validate(reply)) is not None:
             self._reject(reply, error, malicious=True)
         elif reply.numbers[SAMPLES] != samples:
@@ -363,7 +367,7 @@ class _Gradients:
         self._pause(reply.client, why)
 
     def _is_genuine(self, reply: Reply, request: Request) -> bool:
-        """Recompute the first reply of a client, and reject it if it differs."""
+        """Recompute a client's first reply, and return whether it matches; exclude the client if it was forged."""
         try:
             forgery = self._audits.find_forgery(reply, request)
         except QuorateError as error:
@@ -374,7 +378,7 @@ class _Gradients:
         return forgery is None
 
     def _exclude_forgers(self, step: int) -> bool:
-        """Audit the replies of a step; drop all of excluded clients, and return whether there are any."""
+        """Audit a step's replies, exclude forgers and drop all their replies; return whether any were dropped."""
         requests = {
             place: request
             for place, (reply, request) in enumerate(self._replies)
@@ -393,11 +397,12 @@ class _Gradients:
         return len(self._replies) < count
 
     def _exclude(self, reply: Reply, forgery: str) -> None:
-        """Exclude a client, and all others of the same volunteer."""
+        """Reject a forged reply, and exclude its client along with all other clients of the same volunteer."""
         self._excluded |= clients_of_same(self._server, reply.client)
         self._server.refuse(reply, forgery, malicious=True, final=True)
 
     def _no_clients_left(self, step: int) -> NoClientsLeft:
+        """Build the error for a run that has had no working client for `patience` seconds."""
         last = f"; the last failures: {'; '.join(self._failures)}" if self._failures else ""
         return NoClientsLeft(
             f"step {step + 1}: for {self.patience:g} seconds, no client was present, or all failed{last}",

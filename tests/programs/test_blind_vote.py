@@ -205,7 +205,7 @@ def plus_one(total):
 @pytest.mark.parametrize("victims", [range(WORKERS), (4,)])
 @pytest.mark.parametrize("change", [plus_one, lambda total: total[:-1], torch.zeros_like])
 def test_a_server_that_sends_a_wrong_sum_is_found(change, victims):
-    with pytest.raises(RunError, match=r"step 1.*rank 15, the server, has sent a sum that is not that"):
+    with pytest.raises(RunError, match=r"step 1.*rank 15, the server, has sent a sum that does not match"):
         run(wrap=lambda node: WrongSums(node, change, victims) if node.rank == SERVER else node)
 
 
@@ -246,7 +246,7 @@ def test_screening_changes_no_bit_without_outliers():
 
 
 def test_updates_that_are_all_unlike_stop_the_run():
-    with pytest.raises(RunError, match=r"step 1: the updates of only \d of 5 groups are like the others"):
+    with pytest.raises(RunError, match=r"step 1: the updates of only \d of 5 groups pass the screening"):
         run(made=training(wide(), WORKERS), batch=1, screen=1.0001)
 
 

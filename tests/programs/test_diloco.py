@@ -171,7 +171,7 @@ def test_equal_outer_steps_are_taken_once_for_all_workers():
     [
         ({"period": Adaptive()}, "`diloco` needs a fixed period, not an adaptive one"),
         ({"overlap": -1}, "`overlap` is a number of steps, at least 0; got -1"),
-        ({"keep": 1.5}, r"`keep` is a share in \[0, 1\]; got 1.5"),
+        ({"keep": 1.5}, r"`keep` is a fraction in \[0, 1\]; got 1.5"),
         ({"fragments": 0}, "`fragments` is a number of parts, at least 1; got 0"),
     ],
 )

@@ -40,7 +40,7 @@ def test_the_center_accumulates_the_changes_of_all_workers():
 @pytest.mark.parametrize(
     ("given", "says"),
     [
-        ({"period": Adaptive()}, "`downpour` never averages over all workers"),
+        ({"period": Adaptive()}, "`downpour` can't use an adaptive period"),
         ({"period": every, "exchange": Exchange(Together())}, 'the program "local_sgd"'),
     ],
 )

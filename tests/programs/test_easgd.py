@@ -93,7 +93,7 @@ def test_the_plan_warns_of_a_beta_above_one():
     ("settings", "says"),
     [
         ({"beta": 0.0}, "above 0; got 0.0\nhint: beta = 0.9"),
-        ({"period": Adaptive()}, "`easgd` never averages over all workers"),
+        ({"period": Adaptive()}, "`easgd` can't use an adaptive period"),
         ({"asynchronous": True, "exchange": Exchange(Chain(()))}, "sends uncompressed parameters"),
     ],
 )

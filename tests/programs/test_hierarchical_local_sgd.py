@@ -113,7 +113,7 @@ def test_a_forecast_knows_both_periods(steps, tmp_path):
     ("changes", "problem"),
     [
         ({"cluster": Cluster().model_dump(exclude_none=True)}, "needs to know which machines are at one site"),
-        ({"sites": {"ranks": [[0, 1], [1, 2]]}}, "worker 1 stands in two sites"),
+        ({"sites": {"ranks": [[0, 1], [1, 2]]}}, "worker 1 is listed in two sites"),
         ({"sites": {"ranks": [[0, 9]]}}, "a site has worker 9, but the run has 6 workers"),
         ({"aggregator": {"name": "median", "f": 1}}, "hides single updates from a robust aggregator"),
         ({"site_period": {"name": "adaptive"}}, "needs fixed periods"),

@@ -85,7 +85,10 @@ def test_activations_may_be_compressed():
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ({"mesh": Mesh(stage=3)}, r"\[mesh\] has data x stage x within = 1 x 3 x 1 = 3 places, but the run 4 workers"),
+        (
+            {"mesh": Mesh(stage=3)},
+            r"\[mesh\] has data x stage x within = 1 x 3 x 1 = 3 places, but the run has 4 workers",
+        ),
         ({"batch": 2}, "a batch of 2 samples can't be divided into 4 micro-batches"),
         ({"schedule": interleaved, "micro_batches": 6}, "needs a multiple of 4 micro-batches, got 6"),
     ],

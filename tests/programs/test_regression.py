@@ -123,7 +123,7 @@ def test_random_shards_are_called_so_and_names_are_no_formulas(monkeypatch, caps
     write(task={"file": "all.parquet"}, partition={"name": "iid"})
     pl.read_parquet("all.parquet").rename({"age": "=age"}).write_parquet("all.parquet")
     assert call(monkeypatch, "run", "recipe.toml", "--out", "run") == 0
-    assert "The 3 sites are no real ones" in read_study(Path("run")).notes[0]
+    assert "The 3 sites are not real" in read_study(Path("run")).notes[0]
     assert pl.read_csv("run/coefficients.csv")["term"].to_list() == ["(intercept)", "'=age", *list(TRUTH)[1:]]
 
 
@@ -144,8 +144,8 @@ def test_check_forecasts_the_rounds(monkeypatch, capsys):
         ({"privacy": {"secure_aggregation": True, "bits": 16}}, "no use for `bits`"),
         ({"task": {"model": "mlp"}}, "no use for `model`"),
         ({"task": {"name": "digits"}}, "needs the columns of the task `table`"),
-        ({"task": {"file": "all.parquet"}}, "the rows here are of 1 site"),
-        ({"workers": 2}, "the rows here are of 3 sites"),
+        ({"task": {"file": "all.parquet"}}, "the rows here belong to 1 site"),
+        ({"workers": 2}, "the rows here belong to 3 sites"),
         ({"program": {"reference": {"ward": "d"}}}, "has no category `d`"),
         ({"program": {"study": {}}}, "`study`"),
         ({"study": {"folds": 1}}, "at least 2 folds"),

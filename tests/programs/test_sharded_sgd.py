@@ -110,12 +110,12 @@ def test_gradients_may_be_compressed(shards):
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ({"shares": (1, 2)}, "each of the 3 workers a number"),
-        ({"shares": (0, 0, 0)}, "not 0 to all"),
+        ({"shares": (1, 2)}, "number for each of the 3 workers"),
+        ({"shares": (0, 0, 0)}, "not all 0"),
         ({"exchange": Exchange(aggregator=median)}, "needs whole updates"),
-        ({"exchange": Exchange(collective=ring)}, "uses no all-reduce"),
-        ({"exchange": Exchange(ErrorFeedback(Sign()))}, "must encode each share by itself, and keep nothing"),
-        ({"exchange": Exchange(PowerSgd())}, "must encode each share by itself"),
+        ({"exchange": Exchange(collective=ring)}, "can't use an all-reduce collective"),
+        ({"exchange": Exchange(ErrorFeedback(Sign()))}, "must encode each shard separately and keep no state"),
+        ({"exchange": Exchange(PowerSgd())}, "must encode each shard separately"),
     ],
 )
 def test_what_can_not_work_is_refused_before_the_run(settings, problem):

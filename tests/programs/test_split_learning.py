@@ -156,7 +156,7 @@ def test_labels_reach_the_server_only_if_it_has_the_last_layer():
     [
         ({"optimizer": Optimizer("sgd", {"lr": 0.1}, clip_norm=1.0)}, "`clip_norm` needs the gradient of the whole"),
         ({"exchange": Exchange(ErrorFeedback(TopK()))}, "leave out `error_feedback`"),
-        ({"exchange": Exchange(aggregator=median)}, "the aggregator `median` has no updates"),
+        ({"exchange": Exchange(aggregator=median)}, "the aggregator `median` can't be used with"),
         ({"size": 1}, "needs a client and a server, got 1 worker"),
     ],
 )
@@ -219,7 +219,11 @@ class Bypass(nn.Module):
         (classes(deep), {"cut": 5}, "the model has 5 layers: without the first 5, none is left"),
         (classes(deep), {"cut": 4, "last": 1}, "without the first 4 and the last 1, none is left"),
         (classes(deep), {"cut": 3, "last": 1}, "no layer of 3 has a parameter to train"),
-        (classes(Bypass), {"cut": 2}, "can't be cut after `b`, .*\nhint: another `cut`, among these layers: a, b, c"),
+        (
+            classes(Bypass),
+            {"cut": 2},
+            "can't be cut after `b`, .*\nhint: choose another `cut`, among these layers: a, b, c",
+        ),
         (replace(classes(deep), distance_correlation={"2": 1.0}), {"cut": 2}, '`2` is not among.*\nhint: "1" = 1.0'),
     ],
 )
@@ -246,7 +250,7 @@ def test_a_simulated_client_that_vanishes_costs_its_batches_only(parallel, last,
     log = []
     done = runs.simulate(load(path), 4, tmp_path / "run", log=log.append)
     (event,) = (line for line in log if not line.startswith("accuracy: "))
-    assert event.endswith("rank 1 left; 3 workers go on")
+    assert event.endswith("rank 1 left; 3 workers continue")
     assert done["steps"] == 60
     assert done["loss"] < 0.6  # log(3) = 1.1 is chance
 

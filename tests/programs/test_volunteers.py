@@ -165,7 +165,7 @@ def test_a_gradient_that_is_too_old_is_rejected(tmp_path):
     simulate(tmp_path, cluster=slow, steps=15, max_staleness=2)
     refused = [each for line in read_rounds(tmp_path) for each in line["refused"]]
     assert {each["client"] for each in refused} == {0}
-    assert refused[0]["why"].startswith("it is based on the model of step 0, which is at step ")
+    assert refused[0]["why"].startswith("it is based on the model of step 0, but the model is now at step ")
     assert not refused[0]["hostile"]
 
 

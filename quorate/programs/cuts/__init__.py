@@ -1,4 +1,4 @@
-"""Cuts: how many units of a model, which are its layers in their order, each part of a pipeline has.
+"""Cuts: functions that decide how many consecutive units (layers) of a model each part of a pipeline gets.
 
 A cut is a function in a file of its name, `(units, holders, *, ...) -> numbers of units`. If it has an argument
 `machines`, a recipe's cut gets those of its [cluster]; see `Machines`.
@@ -18,7 +18,7 @@ class TooLargeError(RecipeError):
 
 
 class UnitCosts(NamedTuple):
-    """What a unit of a model takes.
+    """The compute, memory and communication costs of one unit (layer) of a model.
 
     Args:
         work: multiplications for one sample, in a forward pass.
@@ -35,12 +35,12 @@ class UnitCosts(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """The machine that holds a stage; if the pipeline has copies, the least of theirs in each respect.
+    """The machine that holds a stage; for a replicated pipeline, the worst value among that stage's machines.
 
     Args:
-        seconds: to train the whole model on one sample.
+        seconds: the time to train the whole model on one sample.
         rate: bytes per second that it can send, and receive.
-        memory: bytes.
+        memory: its memory in bytes.
         state: bytes that a parameter takes: itself, its gradient, and the optimizer's state.
         held: samples whose activations it has in memory at once, in each of its parts.
     """
@@ -53,11 +53,11 @@ class Machine(NamedTuple):
 
 
 class Pipeline(NamedTuple):
-    """What a cut may need to know of a run.
+    """The machines and the number of micro-batches of a pipeline, which a cut may take into account.
 
     Args:
-        machines: one for each stage.
-        micro_batches: in a step.
+        machines: the machine of each stage.
+        micro_batches: number of micro-batches per step.
     """
 
     machines: tuple[Machine, ...]
@@ -65,7 +65,7 @@ class Pipeline(NamedTuple):
 
 
 Machines = Callable[[int], Pipeline]
-"""Returns the machines of a run with so many stages."""
+"""A function that returns the `Pipeline` of a run with the given number of stages."""
 
 
 class Cut(Protocol):
@@ -83,7 +83,7 @@ class Cut(Protocol):
 
 
 def require_enough(units: Sequence[UnitCosts], parts: int) -> None:
-    """Refuse more parts than units.
+    """Raise if the model has fewer units than the pipeline has parts.
 
     Raises:
         RecipeError: naming both numbers.

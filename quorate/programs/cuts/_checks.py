@@ -1,4 +1,4 @@
-"""Checks of what a cut returns, which users may write."""
+"""Validation of the result of a cut, since users may write their own cuts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quorate.programs.cuts import Cut, UnitCosts
 
 
 def checked(cut: Cut, units: Sequence[UnitCosts], holders: Sequence[int]) -> list[int]:
-    """Return the number of units of each part.
+    """Call a cut, validate its result, and return the number of units in each part.
 
     Raises:
         RecipeError: if the cut fails, or its numbers don't divide all units among all parts.
@@ -26,6 +26,6 @@ def checked(cut: Cut, units: Sequence[UnitCosts], holders: Sequence[int]) -> lis
     if len(counts) != len(holders) or min(counts) < 1 or sum(counts) != len(units):
         raise RecipeError(
             f"cut `{name_of(cut)}` divides {len(units)} units into {len(holders)} parts as {counts}",
-            f"return {len(holders)} numbers from 1 on, whose sum is {len(units)}",
+            f"return {len(holders)} numbers of at least 1, whose sum is {len(units)}",
         )
     return counts

@@ -14,19 +14,19 @@ from torch import Tensor
 
 
 def sums(values: Sequence[float]) -> Tensor:
-    """Return the sums of values i to j - 1 as [i, j], (n + 1, n + 1); infinite where there are none."""
+    """Return a matrix (n + 1, n + 1) whose entry [i, j] is the sum of values i to j - 1; infinite if j <= i."""
     before = torch.tensor([0.0, *values], dtype=torch.float64).cumsum(0)
     none = torch.ones(len(before), len(before), dtype=torch.bool).tril()
     return (before[None, :] - before[:, None]).masked_fill(none, inf)
 
 
 def least_slowest(times: Tensor) -> list[int] | None:
-    """Return the ends of the parts if the slowest takes the least time; None if no division is possible."""
+    """Return the parts' end indices that minimise the slowest part's time; None if no division is possible."""
     return _divided(times, torch.maximum)
 
 
 def least_step(times: Tensor, passing: Tensor, micro_batches: int) -> list[int] | None:
-    """Return the ends of the parts with which a pipeline's step takes the least time; None if there are none.
+    """Return the parts' end indices that minimise a pipeline's step time; None if no division is possible.
 
     The first micro-batch passes all parts, and the slowest part takes its time for each further one. Source: Zheng et
     al., "Alpa: automating inter- and intra-operator parallelism for distributed deep learning", OSDI 2022, section 5.2,
@@ -40,6 +40,7 @@ def least_step(times: Tensor, passing: Tensor, micro_batches: int) -> list[int] 
         return None
 
     def seconds(ends: list[int]) -> float:
+        """Return the pipeline's step time for the division with these end indices."""
         return sum(of(passing, ends)) + (micro_batches - 1) * max(of(times, ends))
 
     # A slower slowest part must be outweighed by the others. Each round finds the best division below a limit.
@@ -57,11 +58,12 @@ def least_step(times: Tensor, passing: Tensor, micro_batches: int) -> list[int] 
 
 
 def of(times: Tensor, ends: Sequence[int]) -> list[float]:
-    """Return the times of the parts with these ends."""
+    """Return the time of each part in the division with these end indices."""
     return [float(times[part, start, end]) for part, (start, end) in enumerate(zip([0, *ends], ends, strict=False))]
 
 
 def _divided(times: Tensor, combined: Callable[[Tensor, Tensor], Tensor]) -> list[int] | None:
+    """Return the end indices that minimise the parts' times combined by `combined` (max or sum); None if impossible."""
     units = times.shape[1] - 1
     row = torch.full((units + 1,), inf, dtype=torch.float64)
     row[0] = 0.0

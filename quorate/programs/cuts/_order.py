@@ -15,13 +15,14 @@ _MOST_SETS = 2048  # of machines: those of 12 different ones, of which the first
 
 
 def best_order(units: Sequence[UnitCosts], pipeline: Pipeline) -> list[int] | None:
-    """Return the machine of each stage with which the slowest stage takes the least time; the first machine stays.
+    """Return the order of machines that minimises the slowest stage's time; the first machine stays first.
 
     Args:
         pipeline: the machines, by the stages that they hold now; each stage has one part.
 
     Returns:
-        Their numbers; None if no order fits into their memory, or there are too many sets of different machines.
+        The machine number for each stage; None if no order fits into memory, or there are too many different machines
+        to search.
     """
     machines = pipeline.machines
     kinds = [machine._replace(held=0.0) for machine in machines]

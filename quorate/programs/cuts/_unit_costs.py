@@ -13,7 +13,7 @@ def unit_costs(training: DividedTraining, work: Mapping[str, float] | None = Non
     """Return the costs of all units, in the model's order.
 
     Args:
-        work: of each unit for a sample, in any measure; None: multiplications.
+        work: the work of each unit for one sample, in any consistent unit; None: its number of multiplications.
     """
     work = training.costs if work is None else work
     return [

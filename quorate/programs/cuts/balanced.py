@@ -28,12 +28,12 @@ def balanced(
     costs: Measure = "multiplications",
     machines: Machines | None = None,
 ) -> list[int]:
-    """Return the number of units of each part; see `quorate.programs.cuts.Cut`.
+    """Cut the model to minimise the step time on the given machines, and return the number of units in each part.
 
     Args:
-        costs: of the units: "multiplications", by their number; "measured", by the time that the first machine takes,
-            once before a run on real processes.
-        machines: those of the stages; None for equal ones.
+        costs: how the units' work is estimated: "multiplications", by counting them; "measured", by timing the first
+            machine once before a run on real processes.
+        machines: the stages' machines; None for equal ones.
 
     Raises:
         TooLargeError: if the model does not fit into the machines' memory.
@@ -52,6 +52,9 @@ balanced.given = frozenset({"machines"})  # type: ignore[attr-defined]  # no set
 
 @lru_cache(maxsize=16)  # all ranks of a simulation ask for the same
 def _ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline: Pipeline) -> tuple[int, ...] | None:
+    """Return the parts' end indices with the least step time, preferring even compute; None if the model doesn't
+    fit.
+    """
     computing, sending = part_times(units, holders, pipeline)
     times, passing = torch.maximum(computing, sending), computing + sending
     ends = least_step(times, passing, pipeline.micro_batches)
@@ -64,7 +67,7 @@ def _ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline: Pipe
 
 
 def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pipeline) -> tuple[Tensor, Tensor]:
-    """Return the times of computing and of sending of every possible part on its machine, as `_division` needs them.
+    """Return the compute times and the send times of every possible part on its machine, as `_division` needs them.
 
     A machine computes while it sends and receives. If it holds several parts, each gets an equal share of its memory.
     """
@@ -91,10 +94,12 @@ def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pip
 
 
 def _seconds(machine: Machine) -> float:
+    """Return a machine's time per sample, clamped above 0 so that it can be divided by."""
     return max(machine.seconds, 1e-12)  # of a simulation in which computing takes no time
 
 
 def _too_large(units: Sequence[UnitCosts], pipeline: Pipeline) -> TooLargeError:
+    """Build the error that compares the model's estimated memory with that of the machines."""
     needed = sum(machine.state for machine in pipeline.machines) / len(pipeline.machines)
     needed *= sum(unit.parameters for unit in units)
     held = sum(machine.held for machine in pipeline.machines) / len(pipeline.machines)

@@ -10,7 +10,7 @@ from quorate.programs.cuts._division import least_slowest, sums
 
 
 def equal(units: Sequence[UnitCosts], holders: Sequence[int]) -> list[int]:
-    """Return the number of units of each part; see `quorate.programs.cuts.Cut`."""
+    """Cut the model into parts of nearly equal work, and return the number of units in each part."""
     require_enough(units, len(holders))
     work = sums([max(unit.work, 1e-9) for unit in units])
     ends = least_slowest(work.expand(len(holders), -1, -1))

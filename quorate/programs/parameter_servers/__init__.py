@@ -1,1 +1,1 @@
-"""The servers' part of programs with parameter servers."""
+"""The server side of programs with parameter servers."""

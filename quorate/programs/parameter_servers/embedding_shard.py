@@ -19,18 +19,19 @@ from quorate.training.dense_table import DenseTable
 PUSH, PULL, READ, FINAL = 1, 2, 3, 4  # tags
 STEP, READ_ONLY, END = 0, 1, 2  # kinds of requests
 MAX_ROWS = 1 << 16
-"""Rows of a message that does not belong to a batch."""
+"""The maximum number of rows in a message that does not belong to a batch."""
 
 Gradients = tuple[Tensor, Tensor]
 """Ids (k,), ascending, and the gradients (k, width) of their rows."""
 
 
 def server_request(gradients: Tensor, ids: Tensor, clock: int, kind: int) -> Ragged:
-    """Return what a worker sends to a server.
+    """Build a worker's request to a server: gradients to push, row ids to pull, its clock, and the request's kind.
 
     Args:
-        gradients: (k, width), of the rows that the worker pulled last, in their order; none in its first request.
-        ids: (j,), of the rows to pull now, ascending.
+        gradients: (k, width), gradients of the rows that the worker pulled last, in their order; empty in its first
+            request.
+        ids: (j,), ids of the rows to pull now, ascending.
         clock: number of updates that the worker has pushed, this one included.
         kind: `STEP`, `READ_ONLY`, or `END` for the end of the run.
     """
@@ -38,7 +39,7 @@ def server_request(gradients: Tensor, ids: Tensor, clock: int, kind: int) -> Rag
 
 
 class EmbeddingShard:
-    """One server's rows.
+    """A parameter server for one shard of an embedding table's rows.
 
     Bulk-synchronous: the gradients of one clock are summed in the order of ranks and make one step on all rows that any
     worker touched. With staleness, each worker's gradients make a step of their own, scaled by its weight.
@@ -49,9 +50,9 @@ class EmbeddingShard:
     Args:
         table: the rows.
         update: (rows, gradient, state, step) -> the new rows and state; donates its arguments.
-        weights: of the workers, by rank; they sum to 1.
+        weights: the workers' weights, by rank; they sum to 1.
         start: the clock of all workers at the start; see `WorkerClocks`.
-        steps: their clock at the end.
+        steps: the workers' clock at the end of the run.
         staleness: how far a worker's clock may be ahead of the slowest one's when it receives rows.
         commits: commit a step for each clock that all workers have reached, because this rank does not train.
     """
@@ -141,6 +142,7 @@ class EmbeddingShard:
             workers.reply(rank, Ragged((rows, torch.tensor([workers.reached]))), PULL)
 
     async def _step(self, updates: list[Gradients], weights: list[float], step: int) -> None:
+        """Apply one optimizer step to the touched rows, with the weighted sum of the workers' sparse gradients."""
         ids, total = sum_gradients(updates, weights)
         places = self._table.touch(ids)
         rows, state = self._table.at(places)

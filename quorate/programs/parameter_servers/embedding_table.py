@@ -63,7 +63,7 @@ class EmbeddingTable:
         return rows
 
     def touch(self, ids: Tensor) -> Tensor:
-        """Return the places (k,) of rows; missing ones are created.
+        """Return the storage indices (k,) of the rows with these ids, creating missing rows.
 
         Args:
             ids: (k,), distinct.
@@ -75,7 +75,7 @@ class EmbeddingTable:
         return places
 
     def at(self, places: Tensor) -> tuple[Tensor, Tree]:
-        """Return the rows (k, width) at places, and the optimizer's state of them, as copies."""
+        """Return copies of the rows (k, width) at these storage indices, and of their optimizer state."""
         state = {
             name: tensor.index_select(0, places) if tensor.dim() else tensor.clone()
             for name, tensor in self._state.items()
@@ -83,7 +83,7 @@ class EmbeddingTable:
         return self._rows.index_select(0, places), nest(state)
 
     def write(self, places: Tensor, rows: Tensor, state: Tree) -> None:
-        """Write rows, and the optimizer's state of them, to places."""
+        """Write rows and their optimizer state at these storage indices."""
         self._rows[places] = rows
         for name, tensor in leaves(state):
             if not tensor.dim():
@@ -99,7 +99,7 @@ class EmbeddingTable:
         return map_tree(Tensor.clone, {"ids": self.ids, "rows": self._rows[: self._count], "state": state})
 
     def _find(self, ids: Tensor) -> Tensor:
-        """Return the places (k,) of rows; -1 for missing ones."""
+        """Look up the storage indices (k,) of row ids; -1 for missing ones."""
         slots, last = hash_ids(ids, _SLOT) & (len(self._slots) - 1), len(self._slots) - 1
         keys, values = self._slots.index_select(0, slots).unbind(1)
         hit = keys == ids
@@ -116,7 +116,7 @@ class EmbeddingTable:
         return places
 
     def _add(self, ids: Tensor) -> Tensor:
-        """Create rows; return their places."""
+        """Create rows with their initial values for new ids, and return their storage indices."""
         count = self._count + len(ids)
         if count > len(self._ids):
             self._grow(1 << (count - 1).bit_length())
@@ -128,7 +128,10 @@ class EmbeddingTable:
         return places
 
     def _grow(self, capacity: int) -> None:
+        """Enlarge the storage to `capacity` rows, and rebuild the hash table."""
+
         def grown(tensor: Tensor, fill: Tensor | None = None) -> Tensor:
+            """Copy a tensor's used rows into a larger one, whose other rows are `fill` or uninitialised."""
             larger = (
                 tensor.new_empty(capacity, *tensor.shape[1:]) if fill is None else fill.expand(capacity, -1).clone()
             )
@@ -144,7 +147,7 @@ class EmbeddingTable:
         self._insert(self.ids, torch.arange(self._count))
 
     def _insert(self, ids: Tensor, places: Tensor) -> None:
-        """Insert new ids with their places into the hash table."""
+        """Insert new ids with their storage indices into the hash table."""
         last, (keys, values) = len(self._slots) - 1, self._slots.unbind(1)
         slots = hash_ids(ids, _SLOT) & last
         while len(slots):
@@ -159,7 +162,7 @@ def step_rows(optimizer: Optimizer, rows: Tensor, gradient: Tensor, state: Tree,
     """Step an elementwise optimizer, in place, on rows (k, width) and their state.
 
     Args:
-        factor: of the learning rate.
+        factor: the factor by which the learning rate is multiplied.
     """
     return optimizer.update(_NO_LAYOUT)(rows, gradient, state, factor)
 

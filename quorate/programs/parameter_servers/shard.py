@@ -37,19 +37,19 @@ def clock_of(clock: Tensor, src: int) -> int:
 
 
 class ParameterShard:
-    """One server's range of the parameters.
+    """A parameter server for one range of the flat parameters.
 
     Bulk-synchronous: the updates of one clock are aggregated in the order of ranks and make one step. With staleness,
     each update makes a step of its own, scaled by its worker's weight, so that a round of all workers moves plain SGD
     as far.
 
     Args:
-        parameters: (d,), of this range.
-        optimizer_state: of this range.
+        parameters: (d,), the parameters in this range.
+        optimizer_state: the optimizer's state for this range.
         update: (parameters, gradient, state, step) -> the new parameters and state; donates its arguments.
-        weights: of the workers, by rank; they sum to 1.
+        weights: the workers' weights, by rank; they sum to 1.
         start: the clock of all workers at the start; see `WorkerClocks`.
-        steps: their clock at the end.
+        steps: the workers' clock at the end of the run.
         staleness: how far a worker's clock may be ahead of the slowest one's when it receives parameters.
         barrier: steps between two barriers.
         backup: number of updates per clock that are not waited for; only if staleness is 0.
@@ -133,6 +133,7 @@ class ParameterShard:
             workers.reply(rank, (self.parameters, torch.tensor([workers.reached])), PULL)
 
     async def _finish_round(self) -> None:
+        """Aggregate the gradients pushed in a bulk-synchronous round, step the optimizer, and advance all clocks."""
         workers = self._workers
         ranks = sorted(workers.pushed)
         total = sum(self._weights[rank] for rank in ranks)
@@ -148,6 +149,7 @@ class ParameterShard:
         workers.clocks = dict.fromkeys(workers.clocks, workers.reached + 1)
 
     async def _step(self, gradient: Tensor, step: int) -> None:
+        """Apply an optimizer step, on copies if the old parameters may still be in use."""
         parameters, state = self.parameters, self.optimizer_state
         if self._staleness or self._in_background:  # replies with the old parameters may be in transit, or in use
             parameters, state = parameters.clone(), map_tree(Tensor.clone, state)

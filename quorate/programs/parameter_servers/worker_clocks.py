@@ -11,15 +11,15 @@ from quorate.programs._barrier import is_barrier
 
 
 class WorkerClocks:
-    """The workers of one server, and the bound on staleness.
+    """Tracks the clocks of a server's workers, and enforces the bound on staleness.
 
     A worker's clock is the number of updates that it has pushed. A pull at clock c is answered when all updates up to
     clock c - staleness have arrived, and, at a barrier, all up to c.
 
     Args:
-        ranks: of the workers.
+        ranks: the workers' ranks.
         start: the clock of all workers at the start.
-        steps: their clock at the end.
+        steps: the workers' clock at the end of the run.
         staleness: how far a worker's clock may be ahead of the slowest one's when it receives parameters.
         barrier: steps between two barriers.
     """
@@ -42,7 +42,7 @@ class WorkerClocks:
 
     @property
     def slowest(self) -> int:
-        """The clock of the slowest worker; that of the end if all have failed."""
+        """The clock of the slowest worker; the final clock if all workers have failed."""
         return min(self.clocks.values(), default=self._steps)
 
     def advance(self) -> range:
@@ -67,7 +67,7 @@ class WorkerClocks:
         return ranks
 
     def reply(self, rank: int, message: Message, tag: int) -> None:
-        """Start to send a reply; the one before must have been sent."""
+        """Start sending a reply to a worker; the previous reply to it must have been sent."""
         self._replies[rank] = self._node.send(rank, message, tag)
 
     async def all_sent(self, rank: int | None = None) -> None:

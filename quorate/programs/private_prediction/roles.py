@@ -1,4 +1,4 @@
-"""What client, servers and the model's owner do in a private prediction, each on a rank of its own.
+"""The roles of the client, the two servers and the model's owner in a private prediction, each on its own rank.
 
 The owner tells all ranks the layers of the model, but not their weights. The parties must follow the protocol
 (semi-honest), and no two of owner and servers may collude. Keys travel on the connections, which must be encrypted, as
@@ -41,14 +41,14 @@ _DESCRIPTION = Ragged(
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a rank knows at the end.
+    """A rank's result of a private prediction: the classes on the client, and cost statistics.
 
     Args:
         classes: (n,), on the client; None elsewhere.
         rounds: messages that one server has sent to the other, one after the other, for each batch; between two
             parties, the messages of the first batch in both directions.
         dealt: bytes that the owner has sent to a server: for the weights, and for all inputs.
-        seconds: from the client's first masked input to its last class.
+        seconds: the time from the client's first masked input to its last class.
     """
 
     classes: Tensor | None = None
@@ -59,12 +59,12 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Offer:
-    """A model, as its owner offers it.
+    """A model that its owner offers for private prediction, with its input shape and protocol settings.
 
     Args:
         model: A trained, sequential classifier. A single output is taken for the logit of class 1, or after a final
             `Sigmoid` for its probability.
-        shape: of one input.
+        shape: the shape of one input.
         batch: inputs that are computed together by the three-party protocol.
         largest_input: The largest magnitude among the model's usual inputs. The two-party protocol takes inputs below
             128 if it is at most 16, and otherwise below 2048, which costs more.
@@ -104,7 +104,7 @@ async def private_prediction(node: Node, given: Offer | Tensor | Encoder | None 
 
 
 def _checked(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...], int]:
-    """Return layers, shape of an input and size of a batch.
+    """Validate the owner's model description, and return the layers, the input shape and the batch size.
 
     Raises:
         RunError: if the description is invalid.
@@ -118,6 +118,7 @@ def _checked(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...]
 
 
 async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> Outcome:
+    """Run the client's role: send masked inputs to both servers, and combine their shares into classes."""
     try:
         protocol.require_inputs(x)
     except DataError:  # its text names a value, and the other ranks receive the reason, too
@@ -140,6 +141,7 @@ async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> 
 
 
 async def _owner(node: Node, offer: Offer) -> Outcome:
+    """Run the owner's role: describe the model, share its weights, and deal correlated randomness for each batch."""
     parts = layers.of(convert_model(offer.model, offer.shape), owner=True)
     sides = torch.tensor(offer.shape, dtype=torch.int64)
     for rank in (CLIENT, FIRST, SECOND):
@@ -164,6 +166,9 @@ async def _owner(node: Node, offer: Offer) -> Outcome:
 
 
 async def _server(node: Node, parts: Sequence[layers.Plain], shapes: Sequence[tuple[int, ...]]) -> Outcome:
+    """Run a server's role: evaluate the model on each masked batch with the other server, and send the client its
+    share.
+    """
     _, (key,) = await node.recv(OWNER, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
     holder = Holder(node.rank - FIRST, _bytes(key))
     if node.rank == SECOND:
@@ -179,7 +184,7 @@ async def _server(node: Node, parts: Sequence[layers.Plain], shapes: Sequence[tu
 
 
 async def _computed(node: Node, steps: Rounds) -> tuple[Tensor, int]:
-    """Carry out a server's rounds; return its share of the result, and their number."""
+    """Run a server's rounds with the other server; return its share of the result, and the number of rounds."""
     other, received, rounds = FIRST + SECOND - node.rank, None, 0
     while True:
         own, ended = await node.compute(_resumed, steps, received)
@@ -192,7 +197,7 @@ async def _computed(node: Node, steps: Rounds) -> tuple[Tensor, int]:
 
 
 def _resumed(steps: Rounds, received: Tensor | None) -> tuple[Tensor, bool]:
-    """Return what a server sends next, or its result, and whether it is the result."""
+    """Advance a server's generator; return the next message or the final result, and whether it has finished."""
     try:
         return (next(steps) if received is None else steps.send(received)), False
     except StopIteration as stop:
@@ -208,7 +213,7 @@ async def receive_count(node: Node) -> int:
 
 
 async def _receive_any(node: Node, src: int, tag: int) -> Tensor:
-    """Receive bytes whose number the sender knows."""
+    """Receive a uint8 tensor whose length only the sender knows."""
     like = Ragged((torch.empty(0, dtype=torch.uint8),))
     return (await node.recv(src, like, tag))[1][0]
 
@@ -224,6 +229,7 @@ def _shapes(count: int, shape: tuple[int, ...], batch: int) -> list[tuple[int, .
 
 
 def _like(tensor: Tensor) -> Message:
+    """Return an empty message with a tensor's shape and dtype, to receive into."""
     return (torch.empty_like(tensor),)
 
 

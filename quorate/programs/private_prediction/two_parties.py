@@ -62,7 +62,7 @@ async def two_party_prediction(node: Node, given: Offer | Tensor | Encoder) -> O
         given: The client's inputs (n, ...) or their encoder, or the owner's model.
 
     Raises:
-        RunError: if there are not two ranks, a rank brings what the other one should, or a layer is not supported.
+        RunError: if there are not two ranks, a rank is given the other one's input, or a layer is not supported.
         RefusedInputs: if the inputs are not like the model's, or one is too large or not finite.
     """
     if node.size != RANKS:
@@ -75,6 +75,7 @@ async def two_party_prediction(node: Node, given: Offer | Tensor | Encoder) -> O
 
 
 async def _run_client(node: Node, given: Tensor | Encoder) -> Outcome:
+    """Run the client's role: receive the plan, validate the inputs, and predict their classes batch by batch."""
     plan, announced = await _receive_plan(node)
     x = await prepare_inputs(node, OWNER, announced, given)
     try:
@@ -91,6 +92,7 @@ async def _run_client(node: Node, given: Tensor | Encoder) -> Outcome:
 
 
 async def _run_owner(node: Node, offer: Offer) -> Outcome:
+    """Run the owner's role: describe the model to the client, and answer its requests batch by batch."""
     plan = await node.compute(plan_model, offer.model, offer.shape, offer.largest_input)
     description = described(layers.of(convert_model(offer.model, offer.shape), owner=False))
     bits = announce_schema(plan.input_bits, offer.schema)
@@ -104,17 +106,22 @@ async def _run_owner(node: Node, offer: Offer) -> Outcome:
 
 
 async def _receive_plan(node: Node) -> tuple[Plan, Tensor]:
-    """Return the plan, and the tensor that may announce a schema."""
+    """Receive and validate the owner's model description; return the plan, and the tensor that may announce a
+    schema.
+    """
     _, (rows, sides, bits) = await node.recv(OWNER, _DESCRIPTION, MODEL)
     plan = plan_layers(from_description(rows), tuple(sides.tolist()), int(bits[:1].sum()))
     numbers = max(stage.rows * stage.product.depth for stage in plan.stages)
     if numbers > MAX_NUMBERS:
-        raise RunError(f"a layer of the owner's model takes {numbers} numbers for one input, not up to {MAX_NUMBERS}")
+        raise RunError(
+            f"a layer of the owner's model takes {numbers} values for one input, but at most {MAX_NUMBERS} are"
+            " supported"
+        )
     return plan, bits
 
 
 async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, int]:
-    """Carry a party's messages until its steps end; return their result, and the number of messages both ways."""
+    """Run a party's steps, sending and receiving their messages; return the result, and the message count both ways."""
     other, messages = CLIENT + OWNER - node.rank, 0
     while True:
         message, results = await node.compute(_advance, channel, steps)
@@ -129,7 +136,9 @@ async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, 
 
 
 def _advance(channel: Channel, steps: Steps[T]) -> tuple[Tensor, list[T]]:
-    """Compute until a message is needed; return what is to be sent, and the result if the steps have ended."""
+    """Run the steps until they need a message; return the outgoing bytes, and the result in a list if they have
+    ended.
+    """
     results = []
     try:
         next(steps)

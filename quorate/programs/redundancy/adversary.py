@@ -33,8 +33,8 @@ def forged_results(
     """Return the result that a Byzantine worker votes for, and the one that it sends on request; None for neither.
 
     Args:
-        batches: all of the step.
-        held: the numbers of those that the worker computes.
+        batches: all batches of the step.
+        held: the numbers of the batches that the worker computes.
     """
     if forges == "gradients":
         gradients = forged_gradients(adversary, replicas, parameters, batches, held, at)
@@ -71,6 +71,7 @@ def forged_gradients(
 
 
 def _forged(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, *batch: int) -> Tensor | None:
+    """Forge a gradient or result with the adversary's attack, with a random stream per batch; None to send nothing."""
     rand = adversary.rand.fold("batch", *batch) if batch else adversary.rand
     byzantine = adversary.byzantine(at.step, at.size)
     forged: Tensor | None = adversary.attack.forge(AdversaryView(own, known, byzantine, at._replace(rand=rand)))

@@ -29,10 +29,10 @@ class Ballot(NamedTuple):
     """The outcome of a vote by digests, as a rank has received it from the server.
 
     Args:
-        digests: (groups, 32), uint8, of the winning messages.
-        faulty: (workers,), uint8, 1 for those that voted for another message than their group.
+        digests: (groups, 32), uint8, the digests of the winning messages.
+        faulty: (workers,), uint8, 1 for each worker that voted differently from its group.
         own: (32,), this worker's vote; None if it has none.
-        majorities: for each group, the ranks that voted for its winning message; known to the server only.
+        majorities: the ranks that voted for each group's winning message; known to the server only.
     """
 
     digests: Tensor
@@ -47,7 +47,7 @@ class Ballot(NamedTuple):
 
 
 async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor | None) -> Ballot:
-    """Commit to the groups' messages: the server takes the majority of their members' digests.
+    """Vote on each group's message by digest: the server takes the members' majority, and sends the outcome to all.
 
     Args:
         message: the protected words (d,), int32, for which this worker votes; None if it does not vote.
@@ -75,12 +75,12 @@ async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor 
 async def blind_sum(
     node: Node, roles: Roles, ballot: Ballot, upload: Tensor | None, like: Tensor, step: int
 ) -> tuple[Tensor, Tensor]:
-    """Let the server request the winning message of each group, and add them.
+    """Have the server request each group's winning message, add them up, and send the sum to all workers.
 
     Args:
-        upload: what this worker sends on request: the message that it voted for, unless it is Byzantine.
-        like: with the shape and dtype of a message.
-        step: in every step, another member of a majority is the first to be asked.
+        upload: the message that this worker sends on request: the one that it voted for, unless it is Byzantine.
+        like: a template with the shape and dtype of a message.
+        step: the step number, which rotates the member of each majority that is asked first.
 
     Returns:
         The sum (d,), int32, of the messages, which is that of the words; and flags (workers,), uint8, 1 for workers
@@ -101,6 +101,9 @@ async def blind_sum(
 
 
 async def _collect(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple[Tensor, Tensor]:
+    """As the server, fetch one message per group that matches its digest; return the sum, and flags of failed
+    senders.
+    """
     total, unsent = torch.zeros_like(like), set[int]()
     request, missing = Ragged((like[:0], ballot.faulty[:0])), dict(enumerate(ballot.majorities))
     for attempt in range(max(map(len, ballot.majorities))):
@@ -124,11 +127,12 @@ async def _collect(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple
 
 
 async def agreed_values(node: Node, roles: Roles, groups: Sequence[int], own: Tensor | None, like: Tensor) -> Tensor:
-    """Return the value (groups, k) that the majority of each group has sent to all ranks; the server relays nothing.
+    """Send a value directly to all ranks, and return each group's majority value (groups, k); the server relays
+    nothing.
 
     Args:
-        own: (k,), this worker's; None if it sends none.
-        like: (k,).
+        own: (k,), this worker's value; None if it sends none.
+        like: (k,), a template for a value.
 
     Raises:
         RunError: if a group has no majority.
@@ -160,10 +164,10 @@ async def verify_sum(
     as well: else the difference of two members' inner products could be read.
 
     Args:
-        keys: of this worker's group; None on the server.
-        words: (d,), int32, of this worker's group, not protected; None if it sends nothing.
+        keys: the keys of this worker's group; None on the server.
+        words: (d,), int32, the unmasked update of this worker's group; None if it sends nothing.
         total: the sum that this rank has received.
-        d: its right length.
+        d: the expected length of the sum.
 
     Raises:
         RunError: if the sum is wrong, or a group has no majority.
@@ -181,19 +185,21 @@ async def verify_sum(
 
 
 def _seed(total: bytes, digests: Tensor) -> bytes:
+    """Derive the seed of the verification coefficients from the digests of the sum and of the groups' messages."""
     return derived(total + digest_of(digests), "coefficients")
 
 
 def _require_sum(products: Tensor, total: Tensor, d: int, seed: bytes, server: int) -> None:
+    """Raise `RunError` unless the groups' inner products add up to those of the server's sum."""
     if len(total) != d or not torch.equal(products.sum(0), inner_products(total, seed)):
         raise RunError(
-            f"rank {server}, the server, has sent a sum that is not that of the groups' messages",
+            f"rank {server}, the server, has sent a sum that does not match the groups' messages",
             "resume the run with another server",
         )
 
 
 def require_sketches(sketches: Tensor, total: Tensor, seed: bytes) -> None:
-    """Refuse sketches (groups, 64) that are not those of the groups' words, given the sum (d,) of these.
+    """Raise unless the groups' sketches (groups, 64) add up to the sketch of their sum (d,).
 
     Raises:
         RunError: if they don't add up to the sketch of the sum.
@@ -215,6 +221,7 @@ def _flags(ranks: Iterable[int], workers: int) -> Tensor:
 
 
 def _or_empty(tensor: Tensor | None, like: Tensor) -> Ragged:
+    """Wrap a tensor in a ragged message; for None, return one with no rows."""
     return Ragged((like[:0] if tensor is None else tensor,))
 
 
@@ -226,7 +233,7 @@ async def _send_to_all(node: Node, ranks: Iterable[int], message: Ragged, tag: i
 
 
 async def _receive_from_all(node: Node, ranks: Iterable[int], like: Tensor, tag: int) -> list[Tensor | None]:
-    """Return a tensor from each of several ranks; None from those that have failed, or sent one of another length."""
+    """Receive a tensor from each of several ranks; None for those that have failed, or sent the wrong length."""
     received: list[Tensor | None] = []
     for coming in [node.recv(rank, Ragged((like,)), tag) for rank in ranks]:
         try:

@@ -30,12 +30,12 @@ Piece = tuple[int, int]
 
 
 def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: str = "leave out [aggregator]") -> None:
-    """Refuse an exchange that would change, aggregate or sum the results before they are compared.
+    """Raise if the exchange would compress, aggregate or sum the results before they are compared.
 
     Args:
-        excludes: faulty workers are excluded for the rest of the run.
-        without: the hint if other workers are Byzantine in every step.
-        instead: the hint for an aggregator.
+        excludes: whether faulty workers are excluded for the rest of the run.
+        without: the hint to show if the Byzantine workers change in every step.
+        instead: the hint to show if the recipe has an aggregator.
 
     Raises:
         RecipeError: naming the component.
@@ -53,7 +53,7 @@ def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: 
     if exchange.collective is not backend:
         raise RecipeError("gradients that are compared can't be summed by a collective", "leave out [collective]")
     if excludes and exchange.adversary is not None and exchange.adversary.resample_each_step:
-        raise RecipeError("other workers are Byzantine in every step, so that all would soon be excluded", without)
+        raise RecipeError("different workers are Byzantine in every step, so all would soon be excluded", without)
 
 
 @runtime_checkable
@@ -77,9 +77,9 @@ async def gather_and_decode(
     """Send this worker's result to all others, and decode the results of all.
 
     Args:
-        result: this worker's; None if it sends nothing.
-        emits: a result's shape (m,) and dtype.
-        like: (d,), of the gradients' dtype.
+        result: this worker's encoded result; None if it sends nothing.
+        emits: a template with a result's shape (m,) and dtype.
+        like: (d,), a template with the gradients' dtype.
         excluded: the ranks whose results are ignored.
     """
     gathered = await node.all_gather(*as_message(result, emits))
@@ -104,8 +104,8 @@ async def vote_and_decode(
     worker of a majority sends counts as NaN.
 
     Args:
-        result: the one that this worker votes for; None if it sends nothing.
-        upload: the one that it sends on request, which is the same if it is honest.
+        result: the result that this worker votes for; None if it sends nothing.
+        upload: the result that it sends on request, which is the same if it is honest.
         emits: a result's shape (m,) and dtype.
         pieces: the number of pieces of a result, at least 1.
         excluded: the ranks whose votes are ignored.
@@ -153,7 +153,7 @@ def _digests(result: Tensor, bounds: Sequence[int]) -> Tensor:
 def _requests(
     majorities: Sequence[Sequence[int]], pieces: int, received: Collection[Piece], attempt: int
 ) -> dict[int, list[Piece]]:
-    """Return the missing pieces that each worker has to send; at every attempt, others of a majority send a piece."""
+    """Return, by rank, the missing pieces that each worker has to send; each attempt asks another majority member."""
     requests: dict[int, list[Piece]] = {}
     for group, party in enumerate(majorities):
         for piece in range(pieces):
@@ -163,6 +163,7 @@ def _requests(
 
 
 def _cut(upload: Tensor | None, requested: Sequence[Piece], bounds: Sequence[int]) -> Tensor | None:
+    """Concatenate the requested pieces of a result; None if there is no result or no request."""
     if upload is None or not requested:
         return None
     return torch.cat([upload[bounds[piece] : bounds[piece + 1]] for _, piece in requested])
@@ -178,7 +179,9 @@ def _collected(
     groups: int,
     last: bool,
 ) -> tuple[dict[Piece, Tensor], Tensor | None]:
-    """Return all valid pieces received so far; and the mean if none is missing, or at the last attempt."""
+    """Add the uploaded pieces that match their votes to the received ones; also return the mean once complete or
+    last.
+    """
     valid = dict(received)
     for rank, requested in requests.items():
         lengths = [bounds[piece + 1] - bounds[piece] for _, piece in requested]
@@ -200,14 +203,15 @@ def _collected(
 
 
 def as_message(tensor: Tensor | None, emits: Tensor) -> tuple[Ragged, Ragged]:
-    """Return a message with a tensor, or with no rows for None, and the description of the longest such message."""
+    """Wrap a tensor (or no rows for None) in a ragged message; also return the template of the longest such message."""
     return Ragged((emits.new_empty(0) if tensor is None else tensor,)), Ragged((emits.to("meta"),))
 
 
 def described(like: Tensor, length: int) -> Tensor:
-    """Return a tensor (length,) of the dtype and on the device of another one, which takes no memory."""
+    """Return a placeholder (length,) with the dtype and device of `like`, backed by a single element."""
     return like.new_empty(1).expand(length)
 
 
 def _results(gathered: Sequence[Message], excluded: Collection[int]) -> list[Tensor | None]:
+    """Return each rank's tensor from gathered messages; None for excluded ranks and empty messages."""
     return [None if rank in excluded or not len(each) else each for rank, (each,) in enumerate(gathered)]

@@ -24,7 +24,7 @@ from quorate.privacy.group_masks import (
 
 @dataclass(frozen=True)
 class Roles:
-    """What each rank does.
+    """The assignment of ranks to groups of replicas; the rank after the last worker is the server.
 
     Args:
         groups: the ranks of each group of replicas.
@@ -45,7 +45,7 @@ class Roles:
 
 
 async def agree_on_keys(node: Node, roles: Roles) -> PairKeys | None:
-    """Return the keys that this worker's group shares with the others; None on the server.
+    """Run the key agreement, and return the keys that this worker's group shares with the others; None on the server.
 
     Raises:
         RunError: if a group has no honest majority.
@@ -71,12 +71,13 @@ async def agree_on_keys(node: Node, roles: Roles) -> PairKeys | None:
 
 
 async def _gather(node: Node, own: Tensor | None, like: Tensor) -> list[Message]:
+    """All-gather a tensor of variable length from each rank; a rank with None sends an empty one."""
     sent = torch.empty(0, dtype=like.dtype) if own is None else own
     return await node.all_gather(Ragged((sent,)), Ragged((like.to("meta"),)))
 
 
 async def _gather_bytes(node: Node, own: bytes | None, length: int) -> list[bytes]:
-    """Return the bytes of all ranks; zeros for those that sent none, or another number."""
+    """All-gather `length` bytes from each rank; zeros for ranks that sent none, or the wrong length."""
     like = torch.empty(length, dtype=torch.uint8)
     gathered = await _gather(node, None if own is None else torch.frombuffer(bytearray(own), dtype=torch.uint8), like)
     return [bytes(each.tolist()) if len(each) == length else bytes(length) for (each,) in gathered]

@@ -1,4 +1,4 @@
-"""The updates of groups of replicas, whose members hold the same shards; and what Byzantine members make of them."""
+"""The updates of groups of replicas, whose members hold the same shards, and their forgery by Byzantine members."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class GroupUpdates:
 
     Args:
         batch: samples per shard and step; "full": all.
-        adversary: of a simulated attack.
+        adversary: the adversary of a simulated attack; None without one.
     """
 
     training: Training
@@ -40,7 +40,9 @@ class GroupUpdates:
     async def compute(
         self, node: Node, parameters: Tensor, at: StepContext, group: int | None = None
     ) -> tuple[float, Tensor]:
-        """Return the mean loss and the weighted sum (d,) of the gradients of a group's shards; None: the worker's."""
+        """Return the mean loss and the weighted gradient sum (d,) of a group's shards; by default this worker's
+        group.
+        """
         training, group = self.training, self.roles.group_of(at.rank) if group is None else group
         coming = []
         for member in self.roles.groups[group]:
@@ -74,7 +76,7 @@ class GroupUpdates:
 
 @dataclass(frozen=True)
 class Decoding:
-    """Decodes a sum of words (d,); equal ones are the same function, so that a simulation decodes a sum once."""
+    """A callable that decodes a fixed-point sum (d,); instances compare equal, so a simulation decodes a sum once."""
 
     encoding: FixedPoint
     dtype: torch.dtype
@@ -85,7 +87,7 @@ class Decoding:
 
 
 def encoded(encoding: FixedPoint, update: Tensor) -> Tensor:
-    """Return an update (d,) as words of 32 bits, on the CPU, where they are masked and hashed.
+    """Encode an update (d,) as 32-bit fixed-point words, on the CPU, where they are masked and hashed.
 
     Raises:
         RunError: if an entry is out of range, or not finite.
@@ -113,6 +115,7 @@ def weighted_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Tenso
 
 
 def _forged(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, largest: float) -> Tensor | None:
+    """Forge an update with the adversary's attack, clamped to the encoding's range; None if it sends nothing."""
     attack: Attack = adversary.attack
     view = AdversaryView(own, known, adversary.byzantine(at.step, at.size), at._replace(rand=adversary.rand))
     forged = attack.forge(view)

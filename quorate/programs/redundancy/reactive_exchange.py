@@ -44,7 +44,7 @@ Received = Mapping[int, Mapping[int, Tensor]]
 """Rows received, by batch and rank."""
 
 LONG = 10.0
-"""A gradient whose norm is more than so many times the median is always checked."""
+"""A gradient whose norm exceeds this multiple of the median norm is always checked."""
 PRIMARY = range(1)
 """The position of the worker that computes a gradient in any case."""
 _VOTE = torch.empty(DIGEST_BYTES, dtype=torch.uint8)
@@ -53,10 +53,10 @@ _AGREES = bytes(DIGEST_BYTES)
 
 
 def require_honest_majority(size: int, s: int, exchange: Exchange | None) -> None:
-    """Refuse more Byzantine workers than can be outvoted, and an exchange that would change the results.
+    """Raise if there are too few workers to outvote s Byzantine ones, or the exchange would change the results.
 
     Raises:
-        RecipeError: with what is possible.
+        RecipeError: with valid settings in the hint.
     """
     require(
         size > 2 * s,
@@ -73,7 +73,7 @@ class BatchAssignment:
 
     Args:
         excluded: the ranks that no longer take part.
-        s: the number of the others that may be Byzantine or crash.
+        s: the number of the remaining workers that may be Byzantine or crash.
     """
 
     n: int
@@ -92,10 +92,11 @@ class BatchAssignment:
 
     @cached_property
     def _indices(self) -> dict[int, int]:
+        """The index of each remaining worker among the workers that are not excluded, by rank."""
         return {rank: index for index, rank in enumerate(rank for rank in range(self.n) if rank not in self.excluded)}
 
     def batches(self, rank: int, positions: range, among: Iterable[int]) -> list[int]:
-        """Return those of some batches for which a worker has one of these positions."""
+        """Return the batches in `among` for which a worker has one of these positions (primary, checker or arbiter)."""
         index = self._indices.get(rank)
         return [] if index is None else [each for each in among if (index - each) % len(self._indices) in positions]
 
@@ -170,7 +171,7 @@ async def checked_round(
     compute: Compute,
     like: Tensor,
 ) -> CheckedRound:
-    """Send this worker's results to all others, and check theirs.
+    """Run one round of reactive redundancy: exchange and check results, and update the workers' fault counts.
 
     Args:
         fault_counts: see `CheckedRound`.
@@ -200,7 +201,7 @@ async def checked_round(
 
 
 def _per_worker(probability: float, workers: int) -> float:
-    """Return the probability for each of some workers, so that at least one requests a check with a given one."""
+    """Return each worker's request probability such that at least one of them requests a check with `probability`."""
     return float(1 - (1 - probability) ** (1 / max(1, workers)))
 
 
@@ -210,7 +211,7 @@ async def agree(
     """Compute this worker's gradients, send them to all others, and check theirs.
 
     Args:
-        like: (d,), a gradient.
+        like: (d,), a template for a gradient.
         requests: whether this worker requests a check, which it sends when all have sent their gradients; None: every
             step is checked.
 
@@ -261,10 +262,11 @@ async def _gather(
     like: Tensor,
     make: Callable[[Received, frozenset[int]], T],
 ) -> T:
-    """All-gather a row for each batch, and compute something from all rows, once for all workers of a simulation.
+    """All-gather each worker's rows, group them by batch, and return `make` of the result, computed once per
+    simulation.
 
     Args:
-        rows: like `like`, of those batches for which this worker has one of these positions.
+        rows: this worker's rows, each shaped like `like`, for the batches in which it has one of these positions.
     """
     emits = described(like, assignment.max_batches(positions) * len(like))
     whole = None if not rows else rows[0] if len(rows) == 1 else torch.cat(rows)
@@ -275,13 +277,14 @@ async def _gather(
 
 
 def _unchanged(received: Received, malformed: frozenset[int]) -> tuple[Received, frozenset[int]]:
+    """Return the received rows and the malformed ranks as they are."""
     return received, malformed
 
 
 def _by_batch(
     gathered: Sequence[Message], assignment: BatchAssignment, positions: range, among: Sequence[int], length: int
 ) -> tuple[Received, frozenset[int]]:
-    """Return the rows received, and the ranks that sent a message of another length than expected."""
+    """Return the gathered rows by batch and rank, and the ranks whose message had an unexpected length."""
     received: dict[int, dict[int, Tensor]] = {}
     malformed = set()
     for rank, (rows,) in enumerate(gathered):
@@ -301,6 +304,7 @@ async def _to_check(
     gathered = await node.all_gather((torch.tensor([requests], dtype=torch.uint8),))
 
     def to_check() -> list[int]:
+        """Return all batches if a check was requested, else those with a missing, non-finite or very long gradient."""
         if any(bool(each) for rank, (each,) in enumerate(gathered) if rank not in assignment.excluded):
             return list(range(assignment.n))
         norms = {batch: float(torch.linalg.vector_norm(each)) for batch, each in gradients.items()}
@@ -311,7 +315,9 @@ async def _to_check(
 
 
 def _votes(own: Sequence[Tensor], primaries: Sequence[Tensor | None]) -> list[Tensor]:
-    """Return a vote (32,) for each gradient: zeros if the primary's has the same bits, else the digest of the own."""
+    """Return a vote (32,) for each recomputed gradient: zeros if it equals the primary's bit for bit, else its
+    digest.
+    """
     same = [each is not None and same_bits(mine, each) for mine, each in zip(own, primaries, strict=True)]
     return [_VOTE.new_zeros(DIGEST_BYTES) if equal else digest(mine) for mine, equal in zip(own, same, strict=True)]
 

@@ -20,17 +20,17 @@ from quorate.programs.redundancy.blind_exchange import Ballot, agreed_values, vo
 from quorate.programs.redundancy.group_keys import Roles
 
 MIN_GROUPS = 3
-"""With two groups, the members of one could compute the other's update from the sum."""
+"""The minimum number of groups: with two, the members of one could compute the other's update from the sum."""
 
 
 class Committed(NamedTuple):
-    """The messages that are to be added.
+    """The outcome of a screened vote: the groups and messages that are to be summed.
 
     Args:
         groups: the groups that remain, by number.
         ballot: the outcome of their vote.
         upload: (d,), int32, what this worker sends on request; None if it sends nothing.
-        sketches: (groups, 64), int64, of their updates; None if they are not screened.
+        sketches: (groups, 64), int64, the sketches of their updates; None if they are not screened.
     """
 
     groups: list[int]
@@ -48,12 +48,12 @@ async def screened_vote(
     step: int,
     screen: float | None,
 ) -> Committed:
-    """Protect the groups' updates, and vote, until no group is left out any more.
+    """Mask the groups' updates and vote on them, repeating without outlier groups until screening rejects none.
 
     Args:
-        keys: of this worker's group; None on the server.
+        keys: the keys of this worker's group; None on the server.
         words: (d,), int32, the update for which this worker votes; None if it does not vote.
-        sent: the one that it will send: the same, unless it is Byzantine.
+        sent: the update that it will send: the same as `words`, unless it is Byzantine.
         screen: see `blind_vote`.
 
     Raises:
@@ -77,7 +77,8 @@ async def screened_vote(
         groups = [groups[index] for index in kept]
         if len(groups) < MIN_GROUPS or 2 * len(groups) <= len(roles.groups):
             raise RunError(
-                f"step {step + 1}: the updates of only {len(groups)} of {len(roles.groups)} groups are like the others",
+                f"step {step + 1}: the updates of only {len(groups)} of {len(roles.groups)} groups pass the screening"
+                " for outliers",
                 "a larger `screen`",
             )
     raise AssertionError

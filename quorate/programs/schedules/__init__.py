@@ -7,8 +7,8 @@ the next one, and its rank computes nothing else meanwhile. Results are sent at 
 Actions of one kind take the micro-batches of a part in their order. So messages between two parts arrive in the order
 in which they are used, and all schedules sum gradients in the same order, to the same bits.
 
-Beside a schedule stands `seconds(ranks, micro_batches, forward, input_gradient, weight_gradient)`, the time of a step.
-Users' own schedules may do without: `_timeline.seconds_of` then goes through their actions. `_checks.checked` refuses
+A schedule's file defines `seconds(ranks, micro_batches, forward, input_gradient, weight_gradient)`, the step time.
+Users' own schedules may omit it: `_timeline` then simulates their actions. `_checks.validate_schedule` refuses
 those that can't work.
 """
 
@@ -33,8 +33,8 @@ class Action(NamedTuple):
     """A computation of one part of the model for one micro-batch.
 
     Args:
-        part: its number in the model's order, from 0.
-        micro_batch: its number in the step, from 0.
+        part: the part's number in the model's order, counted from 0.
+        micro_batch: the micro-batch's number in the step, counted from 0.
     """
 
     kind: Kind
@@ -49,17 +49,17 @@ class Schedule(Protocol):
         """Return the actions of a rank.
 
         Raises:
-            RecipeError: if the schedule can't divide so many micro-batches among the ranks.
+            RecipeError: if the schedule can't divide this number of micro-batches among the ranks.
         """
 
 
 class Seconds(Protocol):
-    """The time of a step, between equal ranks whose messages take no time."""
+    """A formula for a schedule's step time, assuming equal ranks and messages that take no time."""
 
     def __call__(
         self, ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /
     ) -> float:
-        """Return seconds.
+        """Return the seconds that one step takes.
 
         Args:
             forward, input_gradient, weight_gradient: seconds that a rank takes for a micro-batch in all of its parts.
@@ -78,9 +78,9 @@ def parts(schedule: Schedule, ranks: int, micro_batches: int | None = None) -> l
 
 
 def numbered(order: Iterable[tuple[Kind, int]], micro_batches: int) -> list[Action]:
-    """Return the actions for a sequence of (kind, part), of which the n-th equal ones take micro-batch n.
+    """Turn a sequence of (kind, part) into actions: the n-th occurrence of a pair gets micro-batch n.
 
-    Actions for further micro-batches than there are will be left out.
+    Occurrences beyond the number of micro-batches are dropped.
     """
     taken, actions = Counter[tuple[Kind, int]](), list[Action]()
     for each in order:

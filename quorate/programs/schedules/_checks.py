@@ -1,4 +1,4 @@
-"""Checks of a schedule before a run, so that no rank waits for what can't come: users may write their own."""
+"""Validation of a schedule before a run, so that no rank waits forever; users may write their own schedules."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PARTS = "number the parts from 0 in the model's order, each on one rank"
 
 
 def checked(schedule: Schedule, ranks: int, micro_batches: int) -> list[list[Action]]:
-    """Return the actions of all ranks.
+    """Run a schedule for all ranks, validate the result, and return each rank's actions.
 
     Raises:
         RecipeError: if the schedule fails, omits or repeats a computation, changes the order of micro-batches, gives a
@@ -64,6 +64,7 @@ def checked(schedule: Schedule, ranks: int, micro_batches: int) -> list[list[Act
 
 
 def _require_each_once(where: str, part: int, actions: list[Action], micro_batches: int) -> None:
+    """Raise unless each pass of a part is computed exactly once for each micro-batch, in order."""
     for name, kinds in _PASSES.items():
         numbers = [each.micro_batch for each in actions if each.part == part and each.kind in kinds]
         if numbers != list(range(micro_batches)):

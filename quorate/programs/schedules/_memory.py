@@ -10,11 +10,11 @@ _ENDS = (Kind.BACKWARD, Kind.WEIGHT_GRADIENT)
 
 
 def most_held(actions: Sequence[Action], size: Callable[[int], float] = lambda part: 1.0) -> float:
-    """Return the largest sum of what a rank has in memory at once.
+    """Return the peak total size of the activations that a rank holds in memory at once.
 
     Args:
-        actions: of the rank.
-        size: of the activations of a part for one micro-batch.
+        actions: the rank's actions, in order.
+        size: function that returns the size of a part's activations for one micro-batch.
     """
     held = most = 0.0
     for kind, part, _ in actions:

@@ -15,11 +15,11 @@ from quorate.core.errors import RecipeError
 def passes(
     name: str, rank: int, ranks: int, micro_batches: int, parts: int, instead: str
 ) -> tuple[list[int], list[int]]:
-    """Return the parts of a rank's forward passes, and those of its backward passes, in their order.
+    """Return the order of parts in a rank's forward passes, and that in its backward passes.
 
     Args:
-        name: of the schedule, for errors.
-        parts: that each rank holds: `rank`, `rank + ranks`, ...
+        name: the schedule's name, for error messages.
+        parts: number of parts that each rank holds: `rank`, `rank + ranks`, ...
         instead: a setting with which any number of micro-batches is possible, for errors.
 
     Raises:

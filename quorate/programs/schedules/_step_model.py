@@ -21,7 +21,7 @@ class Tie(NamedTuple):
 
     Args:
         late, early: the parts; the early one trains it.
-        bytes: of its values, and of its gradient.
+        bytes: the size in bytes of its values, and of its gradient.
         exact: the gradient is sent for each micro-batch, not once in a step.
     """
 
@@ -33,15 +33,15 @@ class Tie(NamedTuple):
 
 @dataclass(frozen=True)
 class StepModel:
-    """What the stages of one copy do in a step.
+    """A timing model of one pipeline's step: its stages' actions, message sizes and durations.
 
     Args:
-        actions: of each stage.
+        actions: the actions of each stage, in order.
         holders: the stage that holds each part.
         sends: bytes of the output of each part for a micro-batch.
-        lasts: returns the seconds of an action.
+        lasts: function that returns the seconds of an action.
         exchange: seconds that each stage's exchange with its copies takes.
-        clips: the stages compute the norm of the whole gradient.
+        clips: whether the stages all-reduce the norm of the whole gradient, for clipping.
     """
 
     actions: Sequence[Sequence[Action]]
@@ -53,7 +53,9 @@ class StepModel:
     clips: bool
 
     async def play(self, node: Node, steps: int) -> list[float]:
-        """Return the times at which a stage ends its steps, on machines with one second per sample."""
+        """Simulate a stage's steps, and return the time at which each ends; the node must take one second per
+        sample.
+        """
         ends = list[float]()
         for _ in range(steps):
             await self._step(node)
@@ -65,14 +67,17 @@ class StepModel:
         return ends
 
     async def _step(self, node: Node) -> None:
+        """Simulate one step of this stage: its actions, with placeholder messages of the real sizes."""
         sending, last = list[Any](), len(self.holders) - 1
         final = max(number for _, _, number in self.actions[node.rank])
 
         def send(part: int, bytes: float, tag: int) -> None:
+            """Start sending a placeholder message to a part's stage, unless that is this stage."""
             if self.holders[part] != node.rank:
                 sending.append(node.send(self.holders[part], _message(bytes), tag))
 
         async def receive(part: int, bytes: float, tag: int) -> None:
+            """Receive a placeholder message from a part's stage, unless that is this stage."""
             if self.holders[part] != node.rank:
                 await node.recv(self.holders[part], _message(bytes), tag)
 
@@ -106,4 +111,5 @@ class StepModel:
 
 
 def _message(bytes: float) -> Message:
+    """Return a message of the given size in bytes on the meta device, which holds no data."""
     return (torch.empty(round(bytes), dtype=torch.uint8, device="meta"),)

@@ -15,7 +15,9 @@ _Result = tuple[Kind, int, int]
 
 
 def seconds_of(schedule: Any) -> Seconds:
-    """Return the time of a schedule's step: the `seconds` that stand in its file, or else those of its actions."""
+    """Return a schedule's step time function: the formula `seconds` in its module, or else a simulation of its
+    actions.
+    """
     function: Any = schedule
     settings = dict[str, Any]()
     while isinstance(function, partial):
@@ -25,6 +27,7 @@ def seconds_of(schedule: Any) -> Seconds:
 
 
 def _timed(schedule: Schedule, ranks: int, micro_batches: int, *seconds: float) -> float:
+    """Return a schedule's step time by simulating the actions of all ranks."""
     return step_seconds([schedule(rank, ranks, micro_batches) for rank in range(ranks)], *seconds)
 
 
@@ -46,8 +49,8 @@ def makespan(actions: Sequence[Sequence[Action]], lasts: Callable[[Action], floa
     """Return the seconds from the start until all ranks are done, if messages take no time.
 
     Args:
-        actions: of each rank, in its order.
-        lasts: returns the seconds of an action, which may differ between parts.
+        actions: the actions of each rank, in order.
+        lasts: function that returns the seconds of an action, which may differ between parts.
 
     Raises:
         RecipeError: if there is a deadlock.
@@ -80,7 +83,7 @@ def makespan(actions: Sequence[Sequence[Action]], lasts: Callable[[Action], floa
 
 
 def _needed(action: Action, final: int) -> _Result | None:
-    """Return what an action waits for; None if it is a forward pass of the first part."""
+    """Return the result that an action must wait for; None for a forward pass of the first part."""
     kind, part, micro_batch = action
     if kind == Kind.FORWARD:
         return (Kind.FORWARD, part - 1, micro_batch) if part else None

@@ -14,7 +14,7 @@ from quorate.programs.schedules._rounds import passes
 
 
 def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) -> list[Action]:
-    """Return the actions of a rank.
+    """Return a rank's forward and backward passes in the order of the interleaved 1F1B schedule.
 
     Args:
         parts: number of parts of the model on each rank, at least 2: on rank r of n these are r, r + n, ...

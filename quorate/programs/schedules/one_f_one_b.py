@@ -10,7 +10,7 @@ from quorate.programs.schedules.gpipe import seconds as seconds  # the order sav
 
 
 def one_f_one_b(rank: int, ranks: int, micro_batches: int) -> list[Action]:
-    """Return the actions of a rank, which holds one part of the model."""
+    """Return the passes of a rank, which holds one part of the model, in the order of the 1F1B schedule."""
     forward, backward = (Kind.FORWARD, rank), (Kind.BACKWARD, rank)
     warm_up = min(ranks - 1 - rank, micro_batches)
     steady = [forward, backward] * (micro_batches - warm_up)

@@ -1,4 +1,4 @@
-"""ZB-V: each rank holds two parts of the model, so that the data's way through the ranks is a V; almost never idle.
+"""ZB-V: each rank holds two parts of the model, so that the data's path through the ranks is a V; almost never idle.
 
 The first rank has the first and the last part, the last rank the two in the middle. If all passes take equally long, a
 rank is idle only until the first micro-batch reaches it: not at all in further steps, unless ranks wait for each other
@@ -15,9 +15,9 @@ from quorate.programs.schedules._timeline import step_seconds
 
 
 def zbv(rank: int, ranks: int, micro_batches: int) -> list[Action]:
-    """Return the actions of a rank, which holds the parts `rank` and `2 * ranks - 1 - rank`.
+    """Return the ZB-V actions of a rank, which holds the parts `rank` and `2 * ranks - 1 - rank`.
 
-    The order is that for at least 2 * ranks - 1 micro-batches, of which those that don't exist are left out.
+    The order is built for at least 2 * ranks - 1 micro-batches; with fewer, the surplus actions are dropped.
     """
     after = ranks - rank  # this rank and those between it and the turn of the V
     (forward, inputs, weights), (forward_2, inputs_2, weights_2) = (

@@ -15,7 +15,7 @@ from quorate.programs.schedules._rounds import passes
 
 
 def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) -> list[Action]:
-    """Return the actions of a rank.
+    """Return a rank's passes in the order of the zero-bubble schedule, which delays weight gradients into idle time.
 
     Args:
         parts: number of parts of the model on each rank: on rank r of n these are r, r + n, ... With 1, any number of
@@ -23,7 +23,8 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
     """
     if parts < 1:
         raise RecipeError(
-            f"schedule `zero_bubble` needs a part of the model on each rank, got parts = {parts}", "parts = 2"
+            f"schedule `zero_bubble` needs at least one part of the model on each rank, got parts = {parts}",
+            "parts = 2",
         )
     forwards, backwards = passes("zero_bubble", rank, ranks, micro_batches, parts, "parts = 1")
     warm_up = (parts - 1) * ranks + ranks - 1 - rank

@@ -19,7 +19,7 @@ def test_numbers_that_divide_all_units_pass():
 def test_other_numbers_are_refused(counts):
     with pytest.raises(RecipeError, match="divides 5 units into 2 parts as") as refused:
         checked(lambda units, holders: counts, UNITS, range(2))
-    assert refused.value.hint == "return 2 numbers from 1 on, whose sum is 5"
+    assert refused.value.hint == "return 2 numbers of at least 1, whose sum is 5"
 
 
 @pytest.mark.parametrize("returned", [None, [2.5, 2.5]])

@@ -38,7 +38,9 @@ def test_one_part_a_rank_takes_any_number_of_micro_batches_and_the_formula_holds
 
 
 def test_refuses_a_rank_without_parts_and_rounds_that_are_not_full():
-    with pytest.raises(RecipeError, match=r"needs a part of the model on each rank, got parts = 0\nhint: parts = 2"):
+    with pytest.raises(
+        RecipeError, match=r"needs at least one part of the model on each rank, got parts = 0\nhint: parts = 2"
+    ):
         zero_bubble(0, 4, 8, parts=0)
     with pytest.raises(RecipeError, match=r"`zero_bubble` on 4 ranks .* got 7\nhint: .* or parts = 1 in \["):
         zero_bubble(0, 4, 7)
