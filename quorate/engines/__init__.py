@@ -72,10 +72,10 @@ class PeerError(RunError):
 
 
 def after(seconds: float) -> str:
-    """Return how long a call had waited when it failed, in words; a peer that had failed before is detected at once."""
+    """Return "after N s" for how long a call waited before it failed, or "at once" for under 0.1 s."""
     return f"after {seconds:.1f} s" if seconds >= 0.1 else "at once"
 
 
 def stopped(rank: int, step: int, error: QuorateError) -> RunError:
-    """Return an error that names the rank and the step, from 1, at which a run has stopped."""
+    """Wrap an error in a `RunError` that names the rank and the step (counted from 1) at which the run stopped."""
     return RunError(f"rank {rank}, step {step}: {error.problem}", error.hint)

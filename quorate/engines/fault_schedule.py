@@ -28,10 +28,10 @@ _VERBS = {
 
 @dataclass(frozen=True)
 class Absence:
-    """A time in which a machine takes no part.
+    """A time interval in which a machine takes no part in the run.
 
     Args:
-        rank: of the machine.
+        rank: the machine's rank.
         start: seconds of the clock when it stops; -inf if it has not joined yet.
         detected: when the other workers detect that.
         end: when it may rejoin; inf for never.
@@ -70,10 +70,10 @@ class Slowdown:
                     self._factors[place] *= factor
 
     def spans(self, start: float, seconds: float) -> list[tuple[float, float]]:
-        """Return when a machine works on a computation; one that starts in a pause begins after it.
+        """Return the intervals in which a machine works on a computation; one that starts in a pause begins after it.
 
         Args:
-            seconds: its duration without a slowdown.
+            seconds: the computation's duration without a slowdown.
 
         Returns:
             (start, end) of each stretch of work, in order, without the pauses between.
@@ -97,10 +97,10 @@ class Slowdown:
 
 
 class FaultSchedule:
-    """The events of a cluster with so many machines.
+    """The validated schedule of fault events for a cluster of `size` machines.
 
     Raises:
-        RecipeError: if they name machines that do not exist, contradict one another, or leave no worker.
+        RecipeError: if the events name machines that do not exist, contradict one another, or leave no worker.
     """
 
     def __init__(self, cluster: Cluster, size: int) -> None:
@@ -133,7 +133,7 @@ class FaultSchedule:
         return self._slowdowns.get(rank)
 
     def present(self, time: float) -> list[int]:
-        """Return the machines that take part."""
+        """Return the ranks of the machines that take part at a given time."""
         absent = {each.rank for each in self.absences if each.start <= time < each.end}
         return [rank for rank in range(self.size) if rank not in absent]
 
@@ -169,6 +169,7 @@ class FaultSchedule:
             self.absences += tuple(Absence(rank, time, time, partition.end, why) for rank in sorted(smaller))
 
     def _require_present(self) -> None:
+        """Raise if a pause or slowdown is scheduled for a machine while it is absent."""
         absences = defaultdict[int, list[Absence]](list)  # of each rank in their order, without overlaps
         for each in self.absences:
             absences[each.rank].append(each)
@@ -181,6 +182,7 @@ class FaultSchedule:
                     )
 
     def _require_workers(self) -> None:
+        """Raise if the schedule leaves no worker at some time."""
         for time, count in self.sizes():
             if not count:
                 raise RecipeError(f"the schedule leaves no worker at {time:g} s", "leave out a crash, or move a join")
@@ -204,6 +206,7 @@ def _others(event: Event, size: int) -> frozenset[int]:
 
 
 def _require_ranks(event: Event, size: int) -> None:
+    """Raise if an event names ranks that do not exist, or a partition has no other side."""
     unknown = [rank for rank in event.ranks + (event.others or ()) if rank >= size]
     if unknown:
         raise RecipeError(
@@ -226,7 +229,8 @@ def _changes(events: Sequence[Event]) -> dict[int, list[tuple[float, float, floa
             for before, after in pairwise(own):
                 if after.at < before.until:
                     raise RecipeError(
-                        f"{describe_event(after)}, but rank {rank} does so already, since {before.at:g} s",
+                        f"{describe_event(after)}, but that overlaps with an event of the same kind for rank {rank},"
+                        f" since {before.at:g} s",
                         "leave out one of the two events",
                     )
             changes.setdefault(rank, []).extend((each.at, each.until, each.factor or inf) for each in own)

@@ -6,10 +6,9 @@ Every engine records one. It always holds sums. Single transfers are kept only o
 Keys:
     size: number of workers, a server included.
     seconds: time on the run's clock.
-    workers: of each worker: `rank`, `host`, bytes and messages, and seconds by what it did.
+    workers: for each worker: `rank`, `host`, bytes and messages, and seconds by activity.
     links: [sender, receiver, bytes, messages] for each pair with traffic.
-    timeline: `intervals` [rank, what it did, start, end] in seconds, complete up to `until`; of pipelines also
-        `passes`.
+    timeline: `intervals` [rank, activity, start, end] in seconds, complete up to `until`; for pipelines also `passes`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class Transfer:
 
 
 class Trace:
-    """The trace of one run.
+    """Records a run's traffic, and the time that each worker spent computing, sending and waiting.
 
     Args:
         size: number of workers.
@@ -88,7 +87,7 @@ class Trace:
         return sum(self.sent_bytes) + self.size * self.ring[0]
 
     def sent(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
-        """Record a message of `count` bytes, or several of so many bytes together."""
+        """Record a message of `count` bytes, or several `messages` with that many bytes in total."""
         self.sent_bytes[src] += count
         self.received_bytes[dst] += count
         self.sent_messages[src] += messages
@@ -139,7 +138,7 @@ class Trace:
                 self.transfers.extend(Transfer(rank, dst, size, start, end) for dst in members if dst != rank)
 
     def computed(self, rank: int, samples: float) -> None:
-        """Record that a worker computes the gradients of so many samples, or parts of them; see `samples`."""
+        """Add to the number of samples for which a worker has computed gradients; see `samples`."""
         self.samples[rank] += samples
 
     def busy(self, rank: int, kind: str, start: float, end: float) -> None:
@@ -161,7 +160,7 @@ class Trace:
             self._draw(rank, kind, start, end)
 
     def passed(self, rank: int, which: PipelinePass[Any], start: float, end: float) -> None:
-        """Record when a worker of a pipeline computed a pass."""
+        """Record the start and end of a pipeline pass on a worker; only the first few steps are kept."""
         key = (rank, which.kind, which.part, which.micro_batch)
         before = self._passed.get(key, 0)
         if before < _PASS_STEPS and len(self.passes) < _PASSES:
@@ -169,6 +168,7 @@ class Trace:
             self.passes.append((*key, start, end))
 
     def _add_overlap(self, rank: int, start: float, end: float) -> None:
+        """Add the time in which a worker's sending from `start` to `end` overlapped with its recent computations."""
         computed = list(self._computed[rank])  # a copy, as another thread may add to it
         self.both_seconds[rank] += sum(max(0.0, min(b, end) - max(a, start)) for a, b in computed)
 
@@ -183,6 +183,7 @@ class Trace:
                 self._draw(rank, "sending", start, end)
 
     def _draw(self, rank: int, kind: str, start: float, end: float) -> None:
+        """Append an interval to the timeline, unless the timeline is full."""
         if start < self.until:
             if len(self.intervals) < _TIMELINE_INTERVALS:
                 self.intervals.append((rank, kind, start, end))
@@ -190,7 +191,7 @@ class Trace:
                 self.until = start
 
     def truncated_at(self, rank: int, now: float) -> None:
-        """Remove the computations of a worker after `now`, when it has stopped."""
+        """Cut off the recorded computations of a worker at `now`, the time at which it has stopped."""
         unfinished = [(start, end) for start, end in self._computed[rank] if end > now]
         if not unfinished:
             return
@@ -225,7 +226,7 @@ class Trace:
             QuorateError: if single transfers were not kept.
         """
         if self.transfers is None:
-            raise QuorateError("the trace holds sums only, no single transfers", "Trace(size, transfers=True)")
+            raise QuorateError("the trace holds only totals, not individual transfers", "Trace(size, transfers=True)")
         return [each for each in self.transfers if who == "wire" or who in (each.src, each.dst)]
 
     def all_links(self) -> list[tuple[int, int, int, int]]:
@@ -271,10 +272,12 @@ class Trace:
         }
 
     def _occupied(self, rank: int) -> float:
+        """Return the seconds in which a worker was computing, sending or absent, counting overlap once."""
         sending = self.sending_seconds[rank] + self.ring_seconds
         return self.computing_seconds[rank] + sending - self.both_seconds[rank] + self.away_seconds[rank]
 
     def _with_waiting(self) -> list[tuple[int, str, float, float]]:
+        """Return the timeline's intervals, plus "waiting" intervals for the gaps between a worker's computations."""
         gaps, free = [], dict(enumerate(self.began[:_TIMELINE_RANKS]))
         for rank, kind, start, end in sorted(self.intervals, key=lambda interval: interval[2]):
             if kind in ("computing", "away"):
@@ -294,7 +297,7 @@ class Trace:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Continue from sums that `state` returned."""
+        """Restore the sums from the result of `state`."""
         arrays = {"samples": [nan] * self.size, **state["arrays"]}
         for name in _ARRAYS:
             setattr(self, name, list(arrays[name]))
@@ -306,7 +309,7 @@ class Trace:
 
 
 def as_another(state: Mapping[str, Any], worker: int, other: int) -> dict[str, Any]:
-    """Return the sums of `Trace.state` of one worker as those of another, which has done the same."""
+    """Return a `Trace.state` in which the sums of `worker` are attributed to `other`, which has done the same work."""
     size = len(state["arrays"]["ended"])
     arrays = {name: [held[worker] * (each == other) for each in range(size)] for name, held in state["arrays"].items()}
     links = [[other, (dst + other - src) % size, *sums] for src, dst, *sums in state["links"] if src == worker]
@@ -314,7 +317,7 @@ def as_another(state: Mapping[str, Any], worker: int, other: int) -> dict[str, A
 
 
 def resized(state: Mapping[str, Any], size: int) -> dict[str, Any]:
-    """Return the sums of `Trace.state` for another number of workers; those of workers that are gone go to rank 0."""
+    """Adapt a `Trace.state` to another number of workers; the traffic of removed workers is added to rank 0's."""
     arrays = {name: list(values) for name, values in state["arrays"].items()}
     for name, number in zip(("sent_bytes", "sent_messages"), state["ring"], strict=True):
         arrays[name] = [value + number for value in arrays[name]]

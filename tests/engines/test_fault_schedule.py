@@ -145,7 +145,8 @@ ONE_OF_TWO = "leave out one of the two events"
         ),
         (
             [event("slow", 1.0, 2, lasts=2.0, factor=2.0), event("slow", 2.5, 2, lasts=2.0, factor=3.0)],
-            "rank 2 slows down 3 times at 2.5 s for 2 s, but rank 2 does so already, since 1 s",
+            "rank 2 slows down 3 times at 2.5 s for 2 s, but that overlaps with an event of the same kind for rank 2,"
+            " since 1 s",
             ONE_OF_TWO,
         ),
         (

@@ -44,7 +44,9 @@ def test_an_adversary_sees_the_transfers_it_took_part_in():
 def test_an_error_shows_how_to_keep_single_transfers():
     with pytest.raises(QuorateError) as error:
         Trace(2).seen_by("wire")
-    assert str(error.value) == "the trace holds sums only, no single transfers\nhint: Trace(size, transfers=True)"
+    assert (
+        str(error.value) == "the trace holds only totals, not individual transfers\nhint: Trace(size, transfers=True)"
+    )
 
 
 def test_a_collective_of_one_is_no_message():

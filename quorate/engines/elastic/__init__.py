@@ -1,1 +1,1 @@
-"""Real workers that join and leave while a run goes on."""
+"""The elastic engine: real workers that join and leave during a run."""

@@ -27,20 +27,21 @@ _REASON_LENGTH = 500  # characters of a reason that another member gives
 
 @dataclass
 class MembershipView:
-    """One member's knowledge of a membership epoch.
+    """One member's view of a membership epoch.
 
     Args:
-        epoch: the membership.
-        progress: returns this member's steps done, and the seconds that it has waited in a communication call; 0 if it
-            computes.
-        abort: makes this member's pending communication calls fail.
+        epoch: the epoch, with its list of members.
+        progress: callback that returns this member's steps done, and the seconds that it has waited in a communication
+            call (0 while it computes).
+        abort: callback that makes this member's pending communication calls fail.
         stall_timeout: seconds after which the network must have failed if all members wait, so that none computes; more
             than their largest message can take.
         ended: why the epoch has ended, if it has.
         joining: whether another worker waits to join.
         last_step: the step after which all members leave the epoch, so that the other worker can join; known when all
             members have reported their steps.
-        test_links: starts to test this member's connections to the others; ends the epoch if one is broken.
+        test_links: callback that starts testing this member's connections to the others, and ends the epoch if one is
+            broken.
         failure_timeout: seconds without a heartbeat after which a member counts as failed.
     """
 
@@ -59,7 +60,7 @@ class MembershipView:
     polled: float = 0.0
 
     def reason_to_leave(self, step: int) -> str | None:
-        """Return why a member that has done so many steps has to leave the epoch; None if it may continue."""
+        """Return why a member that has done `step` steps has to leave the epoch; None if it may continue."""
         if self.ended is None and self.last_step is not None and step >= self.last_step:
             return f"a worker joins after step {self.last_step}"
         return self.ended
@@ -75,7 +76,7 @@ class MembershipView:
 
 
 def sending_heartbeats(store: Store, names: Iterable[str]) -> set[str]:
-    """Return which workers send heartbeats; if some don't, this takes a few seconds."""
+    """Return the named workers that are sending heartbeats; if some are not, this takes a few seconds."""
     silent = {name: store.get(f"beat/{name}") for name in names if store.check([f"beat/{name}"])}
     alive, until = set[str](), time.monotonic() + 4 * FAILURE_TIMEOUT
     while silent and time.monotonic() < until:
@@ -89,8 +90,8 @@ class FailureDetector:
     """A worker's failure detector for the epoch that it takes part in.
 
     Args:
-        store: the run's; used only by this object's thread.
-        name: this worker's.
+        store: the run's store; used only by this object's thread.
+        name: this worker's name.
         observed: called after each poll, except while this worker waits in a call that can't succeed. Its heartbeats
             depend on this.
         requests_to_join: returns whether this worker waits to take part in the next epoch.
@@ -146,7 +147,7 @@ class FailureDetector:
         self.write("finished", "")
 
     def write(self, key: str, value: str) -> None:
-        """Write to the store, at the next poll."""
+        """Queue a key and value to be written to the store at the next poll."""
         self._outbox.append((key, value))
         self._wake.set()
 
@@ -155,12 +156,15 @@ class FailureDetector:
         self.write("event", json.dumps(event))
 
     def close(self) -> None:
-        """Write what is pending, and stop."""
+        """Flush the pending writes, and stop the polling thread."""
         self._stop.set()
         self._wake.set()
         self._thread.join(timeout=3.0)
 
     def _run(self) -> None:
+        """Poll the store until closed, aborting communication calls that can't succeed; runs in the background
+        thread.
+        """
         stopping = False
         while not stopping:
             view = self._view
@@ -190,6 +194,7 @@ class FailureDetector:
         return waited > (0 if view.ended is not None else HEARTBEAT_INTERVAL) and view.reason_to_leave(step) is not None
 
     def _poll(self, view: MembershipView | None) -> None:
+        """Flush pending writes, send this worker's heartbeat, and update the view from the store."""
         store = self._store
         while self._outbox:
             key, value = self._outbox.popleft()
@@ -220,10 +225,10 @@ class FailureDetector:
                 view.last_step = max(int(store.get(f"{key}/at/{rank}")) for rank in ranks)
 
     def _announce(self, epoch: str) -> None:
-        """Let the members of an epoch end it, so that this worker can join the next one.
+        """Ask the members of an epoch to end it, so that this worker can join the next one.
 
-        That would only interrupt them before this worker is ready. If it has not become a member nevertheless, it
-        waits before the next attempt, for twice as long each time.
+        Nothing is asked before this worker is ready, as that would only interrupt them. If a request does not make it a
+        member, it waits before the next attempt, twice as long each time.
         """
         now = time.monotonic()
         if epoch == self._announced or now < self._next_announcement or not self._requests_to_join():
@@ -234,7 +239,7 @@ class FailureDetector:
             self._announcements += 1
 
     def _read_heartbeats(self, view: MembershipView) -> None:
-        """Update which counters have not changed; end the epoch if a member has failed, or all wait for too long."""
+        """Read the other members' heartbeats; end the epoch if one has failed, or all have waited for too long."""
         others = [member.name for member in view.epoch.members if member.name != self._name]
         now = time.monotonic()
         if not others or now - view.polled < 0.9 * HEARTBEAT_INTERVAL:

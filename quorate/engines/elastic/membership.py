@@ -41,13 +41,13 @@ class QuorumLost(RunError):
 
 @dataclass(frozen=True)
 class Member:
-    """A worker, as the others know it.
+    """A worker in a membership, as seen by the other workers.
 
     Args:
-        name: sorts by seniority, with workers that write to the run's folder first.
-        host: its machine's name.
-        batch: its own batch size; 0 for the program's.
-        step: steps done, of the state that it holds.
+        name: its unique name; names sort by seniority, with workers that write to the run folder first.
+        host: the host name of the worker's machine.
+        batch: the worker's own batch size; 0 for the program's.
+        step: number of steps done in the state that it holds.
         address: IP:PORT at which it listens for tests of connections; empty for a worker of release 0.2.
     """
 
@@ -59,7 +59,7 @@ class Member:
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where the others can reach it."""
+        """The name, host and address at which other workers can reach this member."""
         return Endpoint(self.name, self.host, self.address)
 
 
@@ -70,8 +70,8 @@ class Epoch:
     Args:
         number: grows with every change of the members.
         stamp: grows with every rendezvous, even of the same members; nanoseconds.
-        members: by rank.
-        rank: of this worker.
+        members: the members, indexed by rank.
+        rank: this worker's rank.
     """
 
     number: int
@@ -132,17 +132,17 @@ class Membership:
     """A worker's registration with the coordinator. After a disconnection, the worker needs a new one.
 
     Args:
-        address: the coordinator's.
+        address: the coordinator's address, HOST:PORT.
         writes: whether this worker writes to the run's folder.
-        batch: its own batch size; 0 for the program's.
+        batch: this worker's own batch size; 0 for the program's.
         present: whether it sends heartbeats from now on; the others wait for a worker that does.
         log: called with a line of text if this worker's connection to a newcomer fails.
 
     Attributes:
-        name: this worker's, as a member.
-        links: its connections to the other workers.
-        store: for the worker's main thread; `detector_store` is for the failure detector's.
-        ports: the coordinator's.
+        name: this worker's member name.
+        links: this worker's connections to the other workers.
+        store: the store connection of the worker's main thread; the failure detector's thread uses `detector_store`.
+        ports: the coordinator's port numbers.
 
     Raises:
         Unreachable: if the coordinator does not reply.
@@ -192,7 +192,7 @@ class Membership:
             self._stop.wait(max(0.0, HEARTBEAT_INTERVAL - (time.monotonic() - sent)))
 
     def stay_away(self) -> None:
-        """Send no heartbeats, so that the others don't wait for this worker."""
+        """Stop sending heartbeats, so that the other workers don't wait for this one."""
         self._present = False
 
     def return_to_others(self) -> None:
@@ -209,7 +209,7 @@ class Membership:
         self._acknowledged, self._present = sent, True
 
     def observed(self) -> None:
-        """Note that this worker has observed the other members; from the first call on, heartbeats depend on it."""
+        """Record that this worker has just polled the other members; from now on, heartbeats stop if that stops."""
         self._observed = time.monotonic()
 
     def requests_to_join(self) -> bool:
@@ -252,7 +252,7 @@ class Membership:
         """Request to take part in the next epoch, and wait for a quorum.
 
         Args:
-            step: steps done, of the state that this worker holds.
+            step: number of steps done in the state that this worker holds.
             patience: seconds to wait for a quorum.
             waiting: called about once a second with the seconds waited so far.
 
@@ -287,7 +287,7 @@ class Membership:
                 )
 
     def _epoch(self, quorum: Any) -> Epoch:
-        """Read the lighthouse's reply, in which the members' own data may be forged."""
+        """Validate the lighthouse's reply, in which members' data may be forged, and convert it to an `Epoch`."""
         try:
             members = tuple(
                 Member(
@@ -326,6 +326,7 @@ class Membership:
 
 
 def _torchft() -> Any:
+    """Import torchft's coordination module; raise `RunError` if it is not installed."""
     os.environ.setdefault("RUST_LOG", "error")
     try:
         from torchft import coordination

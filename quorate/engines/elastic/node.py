@@ -85,9 +85,9 @@ class ElasticNode(ProcessNode):
     """This process as one member of a membership epoch, in the default process group.
 
     Args:
-        view: of the epoch; its rank and size are those of the process group.
+        view: this worker's view of the epoch; its rank and size are those of the process group.
         committed: this worker's last state.
-        data: counts the samples used.
+        data: the cursor that counts the samples used.
         timeout: seconds for a message. The process group was initialised with a shorter one, which gloo keeps for
             messages of two workers (`SendWork::wait` in `ProcessGroupGloo.cpp`).
     """
@@ -118,7 +118,7 @@ class ElasticNode(ProcessNode):
 
         Args:
             committed: the state from which it continues.
-            recorder: of its steps.
+            recorder: the recorder of the program's steps.
             on_commit: called after each step.
         """
         self.committed, self._recorder, self._on_commit = committed, recorder, on_commit
@@ -141,6 +141,7 @@ class ElasticNode(ProcessNode):
         members: Sequence[int] | None = None,
     ) -> Work[T]:
         def begin_timed() -> _Timed:
+            """Start the call, recording its waiting time for the failure detector."""
             self.check_epoch()
             self._waiting_since = time.monotonic()  # a group's first call waits for its other members
             try:
@@ -164,11 +165,11 @@ class ElasticNode(ProcessNode):
         self.check_epoch()
 
     def _end_sends(self) -> None:
-        """Wait for no send: the epoch has ended, and with it the connections."""
+        """Drop pending sends without waiting: the epoch has ended, and with it the connections."""
         self._unawaited.close()
 
     def abort_groups(self) -> None:
-        """Make pending calls on the process groups of some members fail."""
+        """Make pending calls on subgroups fail, by shutting down their sockets."""
         for sockets in self._group_sockets:
             sockets.shut_down()
 
@@ -179,7 +180,7 @@ class ElasticNode(ProcessNode):
             raise EpochEnded(reason)
 
     def collective(self, what: str, call: Callable[[], T]) -> T:
-        """Make collective calls of torch.distributed itself.
+        """Run a function that calls torch.distributed collectives directly, tracking the wait for the failure detector.
 
         Raises:
             EpochEnded: if they fail.
@@ -201,7 +202,7 @@ class ElasticNode(ProcessNode):
         error: Exception,
         members: Sequence[int] | None = None,
     ) -> PeerError:
-        """End the epoch on all members because of a failed call."""
+        """End the epoch on all members because a call has failed, and return the `EpochEnded` error to raise."""
         if isinstance(error, EpochEnded):
             return error
         text = str(error).splitlines()[0][:160] if str(error) else type(error).__name__
@@ -256,7 +257,7 @@ class ElasticNode(ProcessNode):
 
 
 class _Timed:
-    """Work of torch that records since when the node waits for it, for the failure detector."""
+    """A wrapper of a torch `Work` that records when the node starts waiting for it, for the failure detector."""
 
     def __init__(self, work: Any, node: ElasticNode) -> None:
         self.work, self._node = work, node

@@ -54,12 +54,14 @@ def synchronize_state(node: ElasticNode, max_bytes: int) -> CommittedState:
 
 
 def _send(node: ElasticNode, rank: int, state: CommittedState) -> None:
+    """Send a committed state to a rank as safetensors bytes, preceded by their length."""
     packed = torch.frombuffer(bytearray(save(flatten({"shared": state.shared, "own": state.own}))), dtype=torch.uint8)
     node.send(rank, (torch.tensor([len(packed)]),)).wait()
     node.send(rank, (packed,)).wait()
 
 
 def _receive(node: ElasticNode, source: int, version: StateVersion, position: int, max_bytes: int) -> CommittedState:
+    """Receive a committed state of at most `max_bytes` from a rank, and adapt its own part to this newcomer."""
     _, (length,) = node.recv(source, (torch.empty(1, dtype=torch.int64),)).wait()
     if not 0 < int(length) <= max_bytes:
         raise RunError(f"rank {source} announces a state of {int(length)} bytes, which should be 1 to {max_bytes}")
@@ -69,7 +71,7 @@ def _receive(node: ElasticNode, source: int, version: StateVersion, position: in
 
 
 def unpack_state(packed: Tensor, source: int) -> tuple[Tree, Tree]:
-    """Return the shared state, and the own one, that rank `source` has sent.
+    """Deserialize the safetensors bytes that rank `source` has sent into the shared state and the per-worker state.
 
     Raises:
         RunError: if it is invalid.

@@ -65,12 +65,12 @@ def connect(address: str) -> Store:
 
 
 def duration(seconds: float) -> datetime.timedelta:
-    """Return seconds in the type that torch and torchft expect."""
+    """Convert seconds to the `timedelta` that torch and torchft expect."""
     return datetime.timedelta(seconds=seconds)
 
 
 def with_timeout(seconds: float, function: Callable[[], T]) -> T:
-    """Call a function that may hang if a host does not reply.
+    """Call a function that may hang in a daemon thread, and wait at most `seconds` for its result.
 
     Raises:
         TimeoutError: if it has not returned in time.

@@ -53,25 +53,25 @@ class ShardedData(DataCursor, Protocol):
     """Training data that is divided anew among the members of each epoch."""
 
     def divide(self, step: int, position: int, batch_sizes: list[int]) -> None:
-        """Divide the samples from a position on.
+        """Divide the samples from `position` on among the members of a new epoch.
 
         Args:
             step: steps done.
-            batch_sizes: by rank, the member's own batch size; 0 for the recipe's.
+            batch_sizes: each member's own batch size, by rank; 0 for the recipe's.
         """
 
 
 @dataclass(frozen=True)
 class Settings:
-    """How a worker takes part.
+    """The settings with which a worker takes part in an elastic run.
 
     Args:
-        address: the coordinator's.
+        address: the coordinator's address, HOST:PORT.
         writes: whether it writes to the run's folder.
-        batch: its own batch size; 0 for the recipe's.
+        batch: this worker's own batch size; 0 for the recipe's.
         patience: seconds to wait for a quorum, or for a coordinator that can't be reached.
         timeout: seconds after which a communication call fails though all members are alive.
-        stall_timeout: the same, if all members wait.
+        stall_timeout: seconds after which communication fails if all members are waiting.
         max_state_bytes: the largest state that is accepted from another member.
         initial_wait: seconds to wait for all workers with which the run starts.
         own_terminal: whether to log what the coordinator logs on its terminal, too.
@@ -105,7 +105,7 @@ class ElasticRecorder(Protocol):
 
 
 _set_timeout: Any = getattr(dist, "set_timeout", None) or distributed_c10d._set_pg_timeout
-"""Public from torch 2.14 on."""
+"""Sets the timeout of the default process group; a public function from torch 2.14 on."""
 
 
 class ElasticWorker:
@@ -114,7 +114,7 @@ class ElasticWorker:
     Args:
         data: the training data.
         committed: the state from which it continues.
-        recorder: of its epochs and steps.
+        recorder: the recorder of the worker's epochs and steps.
 
     Raises:
         Unreachable: if the coordinator does not reply.
@@ -138,8 +138,8 @@ class ElasticWorker:
         """Register with the coordinator as a new member.
 
         Args:
-            present: whether the others wait for it from now on. Else it tests its connections to them before; this is
-                for a worker that they do not know, or have left out.
+            present: whether the others wait for this worker from now on. If not, it first tests its connections to
+                them; this is for a worker that they do not know, or have left out.
         """
         settings = self._settings
         log = self._recorder.log if settings.own_terminal else lambda text: None
@@ -190,6 +190,9 @@ class ElasticWorker:
             self._membership.close()
 
     def _run_epoch(self, program: Callable[[ElasticNode], Coroutine[Any, Any, Tensor]]) -> None:
+        """Join the next membership epoch, synchronise the state, and run the program until the epoch or the run
+        ends.
+        """
         self._return_to_members()
         previous = self._view.epoch if self._view is not None else None
         epoch = self._membership.rendezvous(self.committed.version.step, self._settings.patience, self._waiting)
@@ -220,10 +223,12 @@ class ElasticWorker:
                 time.sleep(HEARTBEAT_INTERVAL / 4)
 
     def _view_of(self, epoch: Epoch) -> MembershipView:
+        """Build this worker's `MembershipView` of an epoch, with its progress, abort and link test callbacks."""
         endpoints, links = [member.endpoint for member in epoch.members], self._membership.links
         view = MembershipView(epoch, self._wait_state, self._abort, self._settings.stall_timeout)
 
         def end(reason: str) -> None:
+            """End the epoch on all members, unless this worker has already moved on to another one."""
             if self._view is view:
                 self._detector.end_epoch(reason)
 
@@ -255,7 +260,7 @@ class ElasticWorker:
                 self._outside, self._returned = False, time.monotonic()
 
     def _broken_to_members(self) -> list[BrokenLink]:
-        """Return which connections between this worker and the members of the current epoch fail."""
+        """Return the failing connections between this worker and the live members of the current epoch."""
         store, name = self._membership.store, self._membership.name
         try:
             listed = json.loads(store.get("members")) if store.check(["members"]) else []
@@ -281,6 +286,7 @@ class ElasticWorker:
         endpoints, view = [member.endpoint for member in epoch.members], self._view
 
         def check() -> None:
+            """Raise `EpochEnded` if the epoch has ended during the connection tests."""
             if view.ended is not None:
                 raise EpochEnded(view.ended)
 
@@ -305,7 +311,7 @@ class ElasticWorker:
         raise EpochEnded("; ".join(map(str, broken)))
 
     def _stay_away(self) -> None:
-        """Let the others continue without this worker."""
+        """Pause heartbeats so that the others continue without this worker, and count the absence for the back-off."""
         self._membership.stay_away()
         if self._returned and time.monotonic() - self._returned > _STABLE:
             self._absences = 0
@@ -351,6 +357,7 @@ class ElasticWorker:
         return self._node
 
     def _wait_state(self) -> tuple[int, float]:
+        """Return the steps done and the seconds waited in the current communication call; zeros without a node."""
         return self._node.wait_state() if self._node is not None else (0, 0.0)
 
     def _abort(self) -> None:
@@ -411,13 +418,14 @@ class ElasticWorker:
             self._recorder.log(f"paused after step {self.committed.version.step}{self._missing()}")
 
     def _require_running(self) -> None:
+        """Raise `Unreachable` if the coordinator is disconnected, or `_Finished` if the run is over."""
         if self._detector.disconnected:
             raise Unreachable(self._settings.address, refused=False)
         if self._detector.finished:
             raise _Finished
 
     def _missing(self) -> str:
-        """Name the members of the last epoch that have failed."""
+        """Return a message suffix that names the last epoch's members without heartbeats; "" if there are none."""
         if self._view is None:
             return ""
         alive, members = self._view.alive(), self._view.epoch.members

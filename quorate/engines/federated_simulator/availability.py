@@ -33,12 +33,12 @@ class Disconnection(NamedTuple):
 
 
 class ClientAvailability:
-    """The availability of all clients, at times that never decrease.
+    """Tracks when each client is available; it must be queried at times that never decrease.
 
     Args:
-        cluster: with the events; machine number `size` is the server.
-        availability: None for always.
-        finishes: clients complete a request before they disconnect by their availability.
+        cluster: the cluster, with its fault events; machine number `size` is the server.
+        availability: the recipe's availability model; None: clients are always available.
+        finishes: whether clients complete a request before their availability ends.
 
     Raises:
         RecipeError: if the events contradict one another, or the server is to fail.
@@ -68,7 +68,7 @@ class ClientAvailability:
         """A heap of (next change, client)."""
 
     def _partitioned(self, detection: float) -> list[Absence]:
-        """Return the absences of clients that are cut off from the server until it detects that."""
+        """Return the absences of clients that are cut off from the server for long enough that it detects this."""
         absences = []
         for partition in self.partitions:
             for clients, other in (partition.sides, partition.sides[::-1]):
@@ -89,7 +89,9 @@ class ClientAvailability:
         return list(compress(range(self._size), self._is_available))
 
     def next_arrival(self, now: float, busy: set[int]) -> float:
-        """Return when the next client becomes available that neither is so now nor is busy; inf for never."""
+        """Return the next time at which a client that is neither available nor busy now becomes available; inf for
+        never.
+        """
         if self._presences is None and not self._absences:
             return inf
         self._update(now)
@@ -98,6 +100,7 @@ class ClientAvailability:
         return min(times, default=inf)
 
     def _update(self, now: float) -> None:
+        """Bring all clients' availability flags up to date for the time `now`."""
         if self._changes is None:
             self._changes = [(self._update_client(client, now), client) for client in range(self._size)]
             heapq.heapify(self._changes)
@@ -130,7 +133,7 @@ class ClientAvailability:
         return min(edges, default=inf)
 
     def disconnection(self, client: int, now: float) -> Disconnection:
-        """Return when a client will disconnect that gets a request now."""
+        """Return when and why a client that gets a request now will disconnect."""
         first = Disconnection(inf, inf, "")
         for each in self._absences.get(client, ()):
             if each.end > now and each.start < first.at:

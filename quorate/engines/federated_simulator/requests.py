@@ -53,11 +53,11 @@ class InFlightRequest:
     """A request to one client, and its reply.
 
     Args:
-        number: counted from 1.
+        number: the request's number, counted from 1.
         disconnection: when the client will disconnect, if it still works on the request then.
         since: seconds of the clock when the phase began.
-        due: when it ends; inf during a transfer.
-        order: of the event that ends the phase, among those of one instant.
+        due: when the phase ends; inf during a transfer.
+        order: sequence number of the event that ends the phase, which orders simultaneous events.
         result: the client's memory afterwards and its reply, once they are computed.
     """
 
@@ -78,8 +78,8 @@ class RequestSimulator:
     Args:
         size: number of clients; machine number `size` is the server.
         cluster: the machines and links that the run is charged for.
-        rand: for speeds that vary.
-        trace: of what is sent and computed.
+        rand: random stream for the clients' varying speeds.
+        trace: the trace that records transfers and computations.
         cost: returns the number of gradients of single samples that a request takes.
         compute: sets the result of a request; it may compute others as well.
         coding: returns the seconds of encoding and decoding on a machine whose `encoding` is 1; None: they take none.
@@ -104,11 +104,11 @@ class RequestSimulator:
         self._speeds: dict[int, Callable[[int, int], float]] = {}
         self.clock = 0.0
         self.requests: dict[int, InFlightRequest] = {}
-        """By number: those in flight, and those in the inbox."""
+        """The requests that are in flight or in the inbox, by number."""
         self.busy: dict[int, InFlightRequest] = {}
-        """By client: those in flight."""
+        """The requests in flight, by client."""
         self.inbox: deque[InFlightRequest] = deque()
-        """Those whose reply has arrived, or whose client was detected to have disconnected."""
+        """The requests whose reply has arrived, or whose client was detected to have disconnected."""
         self._events: list[tuple[float, int, int, int]] = []
         self._sent = self._scheduled = 0
 
@@ -165,6 +165,7 @@ class RequestSimulator:
         return True
 
     def _cuts(self) -> list[Sides]:
+        """Return the two sides of each network partition that is in effect now."""
         return [each.sides for each in self._availability.partitions if each.start <= self.clock < each.end]
 
     def _is_valid(self, time: float, order: int, kind: int, number: int) -> bool:
@@ -175,18 +176,21 @@ class RequestSimulator:
         return pending.phase < Phase.ARRIVING if kind == _LOSS else pending.order == order
 
     def _at(self, time: float, kind: int, number: int) -> int:
+        """Schedule an event for a request, and return its sequence number."""
         self._scheduled += 1
         heapq.heappush(self._events, (time, self._scheduled, kind, number))
         return self._scheduled
 
     def _begin_phase(self, pending: InFlightRequest, phase: Phase, due: float) -> None:
+        """Move a request into a phase, and schedule the phase's end at time `due`."""
         pending.phase, pending.since, pending.due = phase, self.clock, due
         pending.order = self._at(due, _STEP, pending.number)
 
     def _transferred(self, client: int) -> Callable[[], None]:
-        """Return what is called at the end of a transfer from or to a client."""
+        """Return the callback for the end of a transfer from or to a client."""
 
         def transferred() -> None:
+            """Start the client's computation after a request's transfer, or schedule the arrival after a reply's."""
             pending = self.busy[client]
             (self._start_computing if pending.phase == Phase.REQUESTING else self._has_replied)(pending)
 
@@ -221,11 +225,13 @@ class RequestSimulator:
         self._begin_phase(pending, Phase.ARRIVING, arrival)
 
     def _disconnect(self, pending: InFlightRequest) -> None:
+        """Drop a disconnected client's transfers, and mark its request as lost until the server detects that."""
         self._network.drop(pending.client)
         self._trace.truncated_at(pending.client, self.clock)
         self._begin_phase(pending, Phase.LOST, pending.disconnection.detected)
 
     def _end_phase(self, pending: InFlightRequest) -> None:
+        """End a request's current phase: start sending the reply after computing, or else move it to the inbox."""
         client = pending.client
         if pending.phase != Phase.COMPUTING:
             if pending.phase == Phase.ARRIVING:
@@ -257,7 +263,7 @@ class RequestSimulator:
         }
 
     def load(self, state: Tree) -> None:
-        """Continue from what `state` returned, to the bit."""
+        """Restore the simulator from what `state` returned, so that it continues bit for bit."""
         self._sent, self._scheduled = (int(count) for count in leaf(state, "count").tolist())
         self.requests = {pending.number: pending for pending in loaded(branch(state, "errands"))}
         self.inbox = deque(self.requests[int(number)] for number in leaf(state, "inbox").tolist())
@@ -277,7 +283,7 @@ def _table(rows: Sequence[Sequence[float]], width: int) -> Tensor:
 
 
 def saved(requests: Iterable[InFlightRequest]) -> Tree:
-    """Return requests in flight as a tree; the broadcast of a round is held once."""
+    """Serialize in-flight requests as a tree of tensors; each round's broadcast is stored only once."""
     each: dict[str, Tree] = {}
     broadcasts: dict[str, Tree] = {}
     for pending in requests:
@@ -307,7 +313,7 @@ def saved(requests: Iterable[InFlightRequest]) -> Tree:
 
 
 def loaded(tree: Tree) -> list[InFlightRequest]:
-    """Invert `saved`; requests come in the order of their numbers. A computation that had failed is repeated."""
+    """Restore the requests that `requests_to_tree` stored, in order of number; a failed computation is repeated."""
     each, broadcasts = branch(tree, "each"), branch(tree, "requests")
     tensors = {
         key: {name: _unpacked(branch(branch(broadcasts, key), name)) for name in branch(broadcasts, key)}

@@ -17,7 +17,9 @@ from quorate.federated import ClientFailure, InMemoryReply, Request
 from quorate.federated.backlog import Backlog
 
 Undecided = dict[tuple[int, int, str], tuple[Tree, Request]]
-"""By client, round and kind of the replies that are neither accepted nor rejected: new memory and request."""
+"""The client's new memory and the request of each reply that is not yet accepted or rejected, by (client, round,
+kind).
+"""
 
 
 def save_backlog(backlog: Backlog, undecided: Undecided) -> Tree:
@@ -60,5 +62,5 @@ def encode_json(value: Any) -> Tensor:
 
 
 def decode_json(content: Tensor) -> Any:
-    """Invert `encode_json`."""
+    """Decode a JSON value from the byte tensor that `encode_json` returned."""
     return json.loads(content.numpy().tobytes())

@@ -1,7 +1,7 @@
 """Simulates a federation in one process: the server runs its program, and clients are functions.
 
-The local training of all clients that are at work is computed as one batch, when the first of them has finished
-(`requests.py`). Equal recipes give equal runs to the bit, resumed or not.
+The local training of all busy clients is computed as one batch when the first of them finishes in simulated time
+(`requests.py`). Equal recipes give bit-identical runs, whether or not they are resumed.
 """
 
 from __future__ import annotations
@@ -42,19 +42,20 @@ T = TypeVar("T")
 
 
 class FederationSimulator:
-    """Runs a server's program, to which it is the `Server`.
+    """Runs a server program against simulated clients, and implements the `Server` interface for it.
 
     Args:
-        clients: what all clients have in common.
+        clients: the client logic and settings that all clients share.
         shards: (n,) positions of each client's samples in the training data.
         cluster: machines, links and faults; machine number `size` is the server.
         train: runs the clients' local training; None: one client after another.
-        availability: of the clients; None for always.
-        on_disconnect: the reply of a client that becomes unavailable while it trains is "lost", or it "finishes" first.
+        availability: model of when clients are available; None means always.
+        on_disconnect: outcome if a client becomes unavailable while training: its reply is "lost", or it "finishes"
+            first.
         rounds: records the clients of each round.
-        on_accept: is called with each accepted reply.
-        on_leave_out: is called with each accepted reply whose update the model lacks.
-        check_aliasing: check that clients write to nothing that they received.
+        on_accept: callback for each accepted reply.
+        on_leave_out: callback for each accepted reply whose update is left out of the model.
+        check_aliasing: check that clients do not modify the tensors they received in place.
 
     Raises:
         RecipeError: if the cluster does not fit a federation.
@@ -79,7 +80,9 @@ class FederationSimulator:
     ) -> None:
         cluster, rand = cluster or Cluster(), rand or Rand(0)
         if "measured" in (cluster.seconds_per_sample, *(each.seconds_per_sample for each in cluster.node)):
-            raise RecipeError("a federation's clients have no measured speed", 'seconds_per_sample = "100 us"')
+            raise RecipeError(
+                "the speed of a federation's clients can't be \"measured\"", 'seconds_per_sample = "100 us"'
+            )
         self.size, self._clients, self._shards = len(shards), clients, shards
         self._train, self._check_aliasing = train or clients.train, check_aliasing
         self._recorder: Recorder = recorder or NullRecorder()
@@ -130,7 +133,7 @@ class FederationSimulator:
         finally:
             with contextlib.suppress(Exception):
                 coroutine.close()
-        raise RunError(f"the program awaits {awaited!r}, which is no call on its server", "no asyncio")
+        raise RunError(f"the program awaits {awaited!r}, which is not a call to its server", "don't use asyncio")
 
     def end_training(self) -> None:
         """Cancel the requests that are still open after the program's end, so that another program can be run."""
@@ -141,7 +144,7 @@ class FederationSimulator:
         requests.requests.clear()
 
     def memory(self, client: int) -> Tree:
-        """Return a client's state between two rounds; not to be written to."""
+        """Return the state that a client keeps between rounds; callers must not modify it."""
         return self._memories.get(client, {})
 
     def now(self) -> float:
@@ -205,7 +208,7 @@ class FederationSimulator:
         return ClientTask(client, self.memory(client), pending.request, self._shards[client])
 
     def _compute(self, first: InFlightRequest) -> None:
-        """Compute the result of a request, and those of all others that have none, as one batch."""
+        """Compute the result of request `first`, batched with all other in-flight requests that have no result yet."""
         if first.result is not None:
             return
         batch = [each for each in self._requests.busy.values() if each.result is None and each.phase < Phase.REPLYING]
@@ -215,7 +218,7 @@ class FederationSimulator:
         results = self._clients.run_batch(tasks, self._train)
         if self._check_aliasing and before != _versions(tasks):
             raise RunError(
-                "the algorithm or a codec has written to a client's memory, or to the broadcast", "clone it first"
+                "the algorithm or a codec has modified a client's memory or the broadcast in place", "clone it first"
             )
         for each, result in zip(batch, results, strict=True):
             each.result = result
@@ -240,14 +243,15 @@ class FederationSimulator:
         self._rounds.acknowledged(reply)
 
     def note(self, name: str, text: str) -> None:
-        """Store a text; with secure aggregation, it is part of the next checkpoint."""
+        """Store a text under a name; with secure aggregation, it is saved in the next checkpoint."""
         self._notes[name] = text
 
     def noted(self, name: str) -> str | None:
+        """Return the text that `note` stored under a name, or None."""
         return self._notes.get(name)
 
     def forget(self, round: int) -> None:
-        """Forget who was accepted only: a client may be selected in a round as often as the program wants."""
+        """Restart the round by clearing only the log of accepted clients; a client may be selected again anyway."""
         self._rounds.begun_anew()
 
     def request(self, reply: Reply) -> Request | None:
@@ -265,11 +269,11 @@ class FederationSimulator:
         self._rounds.late(late)
 
     def asked(self, round: int) -> Sequence[int]:
-        """Return none: a checkpoint is taken at a commit, and holds the requests in flight."""
+        """Return no clients: checkpoints are taken at commits and already contain the in-flight requests."""
         return ()
 
     def accepted(self) -> Sequence[Reply]:
-        """Return none: a commit uses all replies that were accepted before."""
+        """Return no replies: each commit consumes all replies accepted before it."""
         return ()
 
     def restore(self, state: Tree) -> tuple[int, Tree]:
@@ -287,7 +291,7 @@ class FederationSimulator:
         return self._round, state
 
     def _save_secure_aggregation(self) -> Tree:
-        """Return the keys that requests in flight depend on, and the replies that the program has yet to receive."""
+        """Return the secure aggregation state to checkpoint: keys of in-flight requests, and undelivered replies."""
         protected, state = self._clients.protected, {"backlog": save_backlog(self.backlog, self._replies)}
         if protected is None or protected.protocol.per_round:  # its keys serve one round only
             return state
@@ -304,12 +308,14 @@ class FederationSimulator:
             self._clients.simulated_secrets.load(keys["clients"])
 
     def _discard_requests(self) -> None:
-        """Discard the requests in flight of a checkpoint that lacks the keys for which they are protected."""
+        """Warn and discard the in-flight requests restored from a checkpoint that lacks their secure aggregation
+        keys.
+        """
         requests = self._requests
         text = (
-            "the checkpoint is of an earlier version, which did not save the keys of secure aggregation:"
-            f" {len(requests.requests)} updates in flight are discarded, so that the run ends with other bits than an"
-            " uninterrupted one"
+            "the checkpoint is from an earlier version, which did not save the keys of secure aggregation:"
+            f" {len(requests.requests)} updates in flight are discarded, so the result will not be bit-identical to an"
+            " uninterrupted run"
         )
         warnings.warn(QuorateWarning(text), stacklevel=2)
         self.end_training()
@@ -339,6 +345,6 @@ class FederationSimulator:
 
 
 def _versions(tasks: Sequence[ClientTask]) -> list[int]:
-    """Return how often each tensor that clients were given has been written to."""
+    """Return the in-place modification counter of each tensor in the clients' state and requests."""
     versions = [tensor._version for task in tasks for _, tensor in leaves(task.memory)]
     return versions + [part._version for task in tasks for message in task.request.tensors.values() for part in message]

@@ -1,4 +1,4 @@
-"""A federation's client on Flower, which starts a process for each message; its memory is on the disk.
+"""A federation client on Flower. Flower starts a process for each message, so the client's state is on disk.
 
 Flower does not notify a client whether its reply was accepted. So each request names the last accepted reply: if that
 is the stored one, the memory after it replaces the client's memory; otherwise the stored reply has no effect.
@@ -40,10 +40,10 @@ class FlowerClient:
     """One client, for the duration of one message.
 
     Args:
-        number: the client's, from 0.
-        runtime: what it computes.
-        home: a folder for the client's state, in a subfolder for each run of Quorate; a resumed one has several of
-            Flower's runs.
+        number: the client's number, starting at 0.
+        runtime: the client's computation.
+        home: folder for the client's state, with a subfolder for each Quorate run; a resumed run spans several Flower
+            runs.
     """
 
     number: int
@@ -84,6 +84,9 @@ class FlowerClient:
             return to_record(reply, store.content.read_bytes())
 
     def _reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:
+        """Return the stored reply if the request is a repeat; otherwise validate the request and compute a new
+        reply.
+        """
         stored = store.reply()
         if stored is not None and stored.id == header.id:
             return stored
@@ -102,7 +105,7 @@ class FlowerClient:
 
 @contextmanager
 def _locked_store(folder: Path) -> Iterator[ClientStore]:
-    """Open a client's state while no other process uses it."""
+    """Open a client's state store under an exclusive file lock."""
     store = ClientStore(folder)
     with locks.locked(folder / "lock"):
         yield store

@@ -40,10 +40,10 @@ class IdentityReply(MessageHeader):
 
 
 class TaskHeader(MessageHeader):
-    """A request; clients that receive the same request receive the same id.
+    """The header of a request to a client; identical requests have the same id for all clients.
 
     Args:
-        run: names the folder of the client's state.
+        run: id of the run, which names the folder of the client's state.
         last: id of the last request whose reply by this client was accepted.
     """
 
@@ -89,7 +89,7 @@ def read_record(content: Any, expected: Sequence[type[MessageHeader]]) -> tuple[
 
 
 def require_fitting(specs: Specs, declared: int, content: bytes, limits: Mapping[str, Message]) -> None:
-    """Refuse tensors that the recipe's components can't have sent.
+    """Check that received tensors have shapes, dtypes and a byte count that the recipe's components can produce.
 
     Args:
         declared: number of bytes, from the header.
@@ -103,11 +103,13 @@ def require_fitting(specs: Specs, declared: int, content: bytes, limits: Mapping
         raise MalformedMessage(f"tensors that can't be used: {error}")
     size = byte_ranges(specs)[1]
     if not len(content) == declared == size:
-        raise MalformedMessage(f"{len(content)} bytes of tensors, declared as {declared}, whose shapes need {size}")
+        raise MalformedMessage(
+            f"{len(content)} bytes of tensors, while the header declares {declared} and the shapes need {size}"
+        )
 
 
 def read_tensors(specs: Specs, content: bytes) -> dict[str, Message]:
-    """Return encoded tensors by name, given their bytes."""
+    """Deserialize bytes into encoded tensors, by name."""
     held = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else torch.empty(0, dtype=torch.uint8)
     return deserialize(specs, held)
 

@@ -35,13 +35,13 @@ _REASON = 300  # characters of an error that are recorded
 
 @dataclass(frozen=True)
 class NodeLimits:
-    """What is required of nodes.
+    """The requirements that Flower nodes and their replies must meet.
 
     Args:
         configuration: hashes of the recipe's tables, by key.
-        limits: tensors that a reply may have, at most, by the kind of request.
+        limits: returns the largest tensors that a reply may contain, given the kind of request.
         settings: timeouts.
-        fingerprints: of the server's base model, by the names of the nodes' facts.
+        fingerprints: digests of the server's base model, keyed like the facts that nodes report.
     """
 
     configuration: Mapping[str, str]
@@ -55,10 +55,10 @@ class PendingRequest:
     """A request to one client, until the program has taken its reply.
 
     Args:
-        since: when it was created.
+        since: time at which the request was created.
         message: Flower's id of the message; None until it is sent.
-        node: that has received it.
-        settled: the reply, or a failure, is in the queue.
+        node: id of the Flower node that the request was sent to.
+        settled: whether the reply, or a failure, is already in the queue.
     """
 
     client: int
@@ -74,11 +74,11 @@ class Nodes:
     """Exchanges messages with the nodes; `poll` does all communication.
 
     Args:
-        grid: Flower's.
-        limits: what is required of nodes.
+        grid: the Flower grid.
+        limits: requirements for nodes and their replies.
         size: number of clients.
         path: returns the file for the tensors of a client's reply, given the client and the request's id.
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
     """
 
     def __init__(
@@ -138,6 +138,7 @@ class Nodes:
         self._enforce_timeouts(now)
 
     def _identify(self, now: float) -> None:
+        """Send an `IdentityRequest` to each connected node whose client number is not known yet."""
         known = {*self._node.values(), *self._identifying.values()}
         new = [
             node
@@ -154,6 +155,7 @@ class Nodes:
                 self._identifying[id] = node
 
     def _identified(self, node: int, message: Any, now: float) -> None:
+        """Register a node as the client that its identity reply names, or reject the node and retry later."""
         error: str | None = None
         try:
             if message.has_error():
@@ -173,6 +175,7 @@ class Nodes:
         self._log(f"node {node} is client {header.number}")
 
     def _identity_error(self, node: int, header: IdentityReply) -> str | None:
+        """Return the reason to reject a node's identity, or None if it is acceptable."""
         own = self._limits.configuration
         if header.protocol != PROTOCOL:
             return f"it uses version {header.protocol} of the protocol, not {PROTOCOL}"
@@ -184,7 +187,7 @@ class Nodes:
         if header.number >= self._size:
             return f"its number is {header.number}, but there are {self._size} clients"
         if header.number in self._node and self._node[header.number] != node and self._connected(header.number):
-            return f"its number {header.number} is that of node {self._node[header.number]}"
+            return f"its client number {header.number} is already used by node {self._node[header.number]}"
         return None
 
     def _push(self) -> None:
@@ -209,9 +212,10 @@ class Nodes:
         for place, request in enumerate(unsent):
             request.message, request.node = ids[place] if place < len(ids) else None, self._node[request.client]
             if not request.message:
-                self._fail(request, "Flower has not accepted the message to it")
+                self._fail(request, "Flower did not accept the message for this client")
 
     def _replied(self, request: PendingRequest, message: Any) -> None:
+        """Validate a client's reply, write its tensors to disk and queue it; queue a failure if it is invalid."""
         if message.has_error():
             self._fail(request, _reason(message))
             return
@@ -249,6 +253,7 @@ class Nodes:
                 self._fail(request, f"it has not replied for {settings.answer:g} seconds")
 
     def _fail(self, request: PendingRequest, why: str, malicious: bool = False, sent_nothing: bool = False) -> None:
+        """Mark a request as settled, and queue a `ClientFailure` for it."""
         request.settled = True
         self.replies.append(ClientFailure(request.client, request.header.round, why[:_REASON], malicious, sent_nothing))
 

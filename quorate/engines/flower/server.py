@@ -1,7 +1,7 @@
-"""A federation's server on Flower: its program runs in a ServerApp that pushes messages to nodes and polls for replies.
+"""A federation server on Flower: its program runs in a ServerApp that pushes messages to nodes and polls for replies.
 
-Flower identifies nodes, not clients: each node is queried once for its client's number. Accepted replies and commits
-are on the disk when the call returns, so that another one of Flower's runs can resume the federation, as Flower can't.
+Flower identifies nodes, not clients, so each node is queried once for its client number. Accepted replies and commits
+are on disk when the call returns, so that a new Flower run can resume the federation, which Flower itself can't do.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ _CHUNK = 1 << 20  # bytes that are read at once
 
 
 class FlowerServer(StoredRounds):
-    """Runs a server's program, which calls it as its `Server`.
+    """Runs a server program on Flower, and implements the `Server` interface for it.
 
     Args:
-        grid: Flower's.
+        grid: the Flower grid.
         store: the state that survives a crash.
-        limits: what is required of nodes.
+        limits: requirements for nodes and their replies.
         size: number of clients, connected or not.
-        recorder: of metrics and evaluations; what it restores is the store's.
-        round_log: of requests and replies.
-        facts: of the recorder, stored with each commit.
+        recorder: recorder of metrics and evaluations; restored state comes from `store` instead.
+        round_log: log of requests and replies.
+        facts: returns the recorder's facts, which are stored with each commit.
         clock: seconds that the run had taken before a restart.
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
         poll: seconds between two polls for replies.
     """
 
@@ -85,7 +85,7 @@ class FlowerServer(StoredRounds):
         finally:
             with contextlib.suppress(Exception):
                 coroutine.close()
-        raise RunError(f"the program awaits {awaited!r}, which is no call of its server", "don't use asyncio")
+        raise RunError(f"the program awaits {awaited!r}, which is not a call to its server", "don't use asyncio")
 
     # Called by the program; `Server` documents these methods.
 
@@ -95,6 +95,7 @@ class FlowerServer(StoredRounds):
         return list(self._present)
 
     def _available(self) -> list[int]:
+        """Return the clients that are connected, idle and not excluded."""
         return [client for client in self.nodes.present() if client not in self._excluded]
 
     def gone(self) -> Collection[int]:
@@ -192,7 +193,7 @@ class FlowerServer(StoredRounds):
         return request if request is not None and request.round == reply.round else None
 
     def release(self, clients: Sequence[int], round: int) -> None:
-        """Drop requests on the server only: Flower can't recall a message, so that the clients finish them."""
+        """Drop the clients' requests on the server only: Flower can't recall a message, so the clients still finish."""
         self._store.close_requests(clients, round, None, "over")
         open_kinds = {client: request.header.what for client, request in self.nodes.requests.items()}
         cancelled = [client for client in clients if self.nodes.cancel(client, round)]

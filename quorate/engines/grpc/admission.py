@@ -1,4 +1,4 @@
-"""What a server requires of a client's `Hello`: the version of its protocol, and equal settings."""
+"""The server's checks of a client's `Hello`: the protocol version and the settings must match."""
 
 from __future__ import annotations
 
@@ -22,26 +22,28 @@ from quorate.engines.grpc.protocol import (
     differing,
 )
 
-UNCHECKED_BASE = "it sends no digest of its base model, as versions before 0.4: make sure that it has the same weights"
+UNCHECKED_BASE = (
+    "it sends no digest of its base model, like all versions before 0.4: make sure that it has the same weights"
+)
 _OLD_IMAGES = (
     "; version 0.3 ignores a model's image processor: install the same version everywhere, or write preprocessing ="
-    ' "0.3" in [task] wherever a later one runs'
+    ' "0.3" in [task] wherever a later version runs'
 )
 
 
 def version_problem(hello: Hello) -> str | None:
-    """Return why a client speaks another protocol; None if it speaks the server's."""
+    """Return an error text if a client's protocol version differs from the server's, else None."""
     if hello.protocol == PROTOCOL:
         return None
     return f"its protocol has version {hello.protocol}, not {PROTOCOL}: install the server's version of quorate"
 
 
 def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints: Mapping[str, float]) -> str | None:
-    """Return in which settings a client's recipe differs from the server's, or what its version can't do; None if none.
+    """Return why a client's recipe, base model or Quorate version is incompatible with the server's, or None.
 
     Args:
         configuration: hashes of the server's tables, by key; for clients of version 0.1.
-        fingerprints: what later clients compare instead, by the names of facts in `Hello`.
+        fingerprints: the server's fingerprints, keyed like the facts in `Hello`; compared instead for later clients.
     """
     ours, theirs = _only(fingerprints, SETTING), _only(hello.facts, SETTING)
     both = (ours, theirs) if ours and theirs else (configuration, hello.configuration)
@@ -97,12 +99,12 @@ def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, fl
 
 
 def is_base_unchecked(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> bool:
-    """Return whether the server has a base model, and a client with these facts has sent no digest of its own."""
+    """Return whether the server has a base model, but the client's facts contain no digest to compare it with."""
     return any(key in fingerprints and key not in facts for key in (BASE_WEIGHTS, FROZEN))
 
 
 def _is_minimum(name: str) -> bool:
-    """Return whether more of a limit protects a client's data more."""
+    """Return whether the named privacy limit is a lower bound, so that a larger value protects the data more."""
     return "max_" not in name
 
 
@@ -111,7 +113,7 @@ def _text(limit: float) -> str:
 
 
 def columns_problem(hello: Hello, fingerprints: Mapping[str, float]) -> str | None:
-    """Return that a client's table has other columns than the server's, by their hash; None if it has the same."""
+    """Return an error text if the hash of a client's table columns differs from the server's, else None."""
     if COLUMNS in fingerprints and hello.facts.get(COLUMNS, fingerprints[COLUMNS]) != fingerprints[COLUMNS]:
         return (
             "its table has other columns than the server's, or another order: let the task select them by their names"
@@ -120,7 +122,7 @@ def columns_problem(hello: Hello, fingerprints: Mapping[str, float]) -> str | No
 
 
 def other_code(hello: Hello, fingerprints: Mapping[str, float]) -> list[str]:
-    """Return the files of the task's code that a client has in another version than the server."""
+    """Return the task's source files whose contents differ between a client and the server."""
     ours, theirs = _only(fingerprints, FILE), _only(hello.facts, FILE)
     common = ours.keys() & theirs.keys()
     return differing(*({key: each[key] for key in common} for each in (ours, theirs)))
@@ -132,12 +134,12 @@ def facts_of(hello: Hello) -> dict[str, float]:
 
 
 def without_fingerprints(facts: Mapping[str, float]) -> dict[str, float]:
-    """Return the facts that are no fingerprints."""
+    """Return a client's facts without the fingerprint entries."""
     return {
         key: value for key, value in facts.items() if not key.startswith((SETTING, FILE, COLUMNS, PROTECTED_BUFFERS))
     }
 
 
 def _only(facts: Mapping[str, float], prefix: str) -> dict[str, float]:
-    """Return the fingerprints of a kind, by their names without the prefix."""
+    """Return the entries whose keys start with `prefix`, with the prefix removed."""
     return {key.removeprefix(prefix): value for key, value in facts.items() if key.startswith(prefix)}

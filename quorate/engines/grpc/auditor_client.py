@@ -42,8 +42,8 @@ class AuditorRuntime:
     """The computation of an auditor, independent of how its messages are sent.
 
     Args:
-        hello: The fingerprints of its recipe.
-        keys: Its tolerance, and the public keys of its clients.
+        hello: The fingerprints of the auditor's recipe.
+        keys: The auditor's tolerance, and the public keys of its clients.
         request_like: The shapes of a training request.
         upload_like: The shapes of an upload.
         confirm: Returns whether an upload is the recomputed reply to a request, given the client's transcript.
@@ -63,7 +63,7 @@ class AuditorClient:
         identity: The auditor's certificate, and the server's addresses.
         load: Returns the auditor's computation, given the settings of the task that the server announces.
         settings: The recipe's [federation].
-        log: Is called with each event, as a line of text.
+        log: A callback that receives each event as a line of text.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class AuditorClient:
 async def _receive(
     call: Any, expected: Sequence[type[MessageHeader]], timeout: float | None = None
 ) -> tuple[MessageHeader, memoryview]:
-    """Return the server's next message, unless it is a refusal."""
+    """Return the server's next message; raise if it is a refusal."""
     header, content = await read_message(call, (*expected, Refusal), timeout)
     if isinstance(header, Refusal):
         if header.final:
@@ -162,7 +162,7 @@ async def _receive_tensors(
     while received < len(content):
         _, chunk = await _receive(call, (AuditChunk,), timeout)
         if not 0 < len(chunk) <= len(content) - received:
-            raise MalformedMessage("other bytes than it has declared")
+            raise MalformedMessage("tensor bytes that do not match the declared size")
         content.numpy().data[received : received + len(chunk)] = chunk
         received += len(chunk)
     return deserialize(specs, content)

@@ -16,14 +16,14 @@ METHOD = "Audit"
 
 
 class AnnouncedTask(MessageHeader):
-    """The settings of the task that the server has settled with its clients, such as a table's columns."""
+    """The task settings that the server has agreed with its clients, such as a table's columns."""
 
     kind = "task"
     settled: dict[str, Any]
 
 
 class AuditorHello(MessageHeader):
-    """The tolerance in the auditor's recipe, and the public keys by which it knows its clients, by their numbers."""
+    """The tolerance in the auditor's recipe, and the public keys of its clients, by client number."""
 
     kind = "auditor"
     tolerance: float
@@ -34,7 +34,7 @@ class AuditRequest(MessageHeader):
     """A masked upload to recompute; the bytes of the client's request follow, and then those of the upload.
 
     Args:
-        transcript: The digest of the keys and shares that the client has exchanged with its neighbours, if it has.
+        transcript: The digest of the keys and shares that the client has exchanged with its neighbours, if any.
     """
 
     kind = "audit"
@@ -54,7 +54,7 @@ class AuditChunk(MessageHeader):
 
 
 class Verdict(MessageHeader):
-    """All that an auditor says about an upload."""
+    """An auditor's answer about an upload: only whether it is confirmed."""
 
     kind = "judged"
     confirmed: bool

@@ -1,4 +1,4 @@
-"""The auditors of a federation on its server: their admission, and the uploads that they are asked about."""
+"""The server's side of auditor connections: admits auditors, and sends them uploads to check."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ class _Audit:
 
 
 class AuditorSessions:
-    """Serves the streams of auditors, and is the `Auditors` of the server's program.
+    """Serves the auditors' gRPC streams, and implements the `Auditors` interface for the server program.
 
     Args:
         server: The server whose program asks for audits.
         identity: The server's certificates, and the members that it authenticates.
-        rules: What the recipes of clients, and so of auditors, must agree with.
+        rules: The settings that the recipes of clients and auditors must match.
         auditors: The auditor of each client.
         tolerance: The tolerance in the server's recipe.
         patience: The seconds for which the program waits for an auditor that is not connected.
-        settled: The settings of the task that followed from the data of all clients.
+        settled: The task settings that were derived from the data of all clients.
     """
 
     def __init__(
@@ -109,10 +109,10 @@ class AuditorSessions:
         return audit.confirmed
 
     def _wait_for(self, auditor: AuditorSettings, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that the connection of an auditor brings about.
+        """Block until `condition` holds, which depends on the auditor being connected.
 
         Raises:
-            RunError: if `patience` is over.
+            RunError: if it does not hold within `patience` seconds.
         """
         server, until = self._server, self._server.now() + self._patience
         if server.block_until(condition, min(until, server.now() + _LOG_SECONDS)):
@@ -184,7 +184,7 @@ class AuditorSessions:
         rules.log(f"auditor `{auditor.name}` is connected")
 
     async def _pass_audits(self, auditor: AuditorSettings, pem: bytes, context: Any) -> None:
-        """Send an auditor the uploads of its clients that are drawn, until the run is finished."""
+        """Send an auditor the uploads selected for audit, and record its verdicts, until the run is finished."""
         sessions = self._server.sessions
 
         def find_open() -> _Audit | None:
@@ -192,6 +192,7 @@ class AuditorSessions:
             return audit if audit is not None and audit.auditor is auditor and audit.confirmed is None else None
 
         def is_replaced() -> bool:
+            """Return whether another stream has replaced this one, or the sessions are closed."""
             return self._streams.get(auditor.name) is not context or self._closed
 
         while True:
@@ -215,7 +216,7 @@ class AuditorSessions:
             sessions.changed.set()
 
     def close(self) -> None:
-        """End all streams, which a port that several runs share would keep open; auditors connect again."""
+        """End all auditor streams, which would stay open on a port shared by several runs; auditors then reconnect."""
         self._closed = True
         self._server.sessions.changed.set()
 

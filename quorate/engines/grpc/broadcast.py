@@ -30,10 +30,10 @@ class Broadcast:
     """A request as the server sends it.
 
     Args:
-        request: the program's.
-        header: lists the chunks.
+        request: the request that the server program made.
+        header: the request's header, which lists the chunks.
         blob: the tensors' bytes.
-        numbers: of the chunks, by their SHA-256.
+        numbers: index of each chunk, by its SHA-256.
     """
 
     request: Request
@@ -43,10 +43,10 @@ class Broadcast:
 
     @classmethod
     def of(cls, request: Request, blob: Blob) -> Broadcast:
-        """Return a request with an id that is a digest of its content.
+        """Build the broadcast of a request, with an id that is a digest of its content.
 
         Args:
-            blob: its tensors.
+            blob: the request's serialized tensors.
         """
         fields: dict[str, Any] = {
             "round": request.round,
@@ -63,7 +63,7 @@ class Broadcast:
 
 
 def chunk_numbers(chunks: Iterable[str]) -> dict[str, int]:
-    """Return the number of each chunk by its SHA-256; of equal chunks, the first number."""
+    """Return the index of each chunk by its SHA-256; duplicate chunks get the first index."""
     numbers: dict[str, int] = {}
     for number, sha256 in enumerate(chunks):
         numbers.setdefault(sha256, number)
@@ -79,7 +79,7 @@ class ChunkLocation:
     count: int
 
     def read(self) -> bytes:
-        """Return its bytes; fewer, or other ones, if the file is damaged."""
+        """Read the chunk's bytes; they may be truncated or wrong if the file is damaged."""
         try:
             with self.path.open("rb") as file:
                 file.seek(self.start)
@@ -96,7 +96,7 @@ class ChunkCache:
     """The chunks of a client's last request, on its disk.
 
     Args:
-        folder: created if it is missing; no other process may use it.
+        folder: the cache folder, created if it is missing; no other process may use it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -113,7 +113,7 @@ class ChunkCache:
         return locations
 
     def keep_only(self, name: str) -> None:
-        """Delete the chunks of all broadcasts but one."""
+        """Delete the cached chunks of all broadcasts except the named one."""
         for path in list(self.folder.iterdir()):
             if path.stem != name:
                 path.unlink(missing_ok=True)
@@ -123,7 +123,7 @@ class PartialRequest:
     """A request that is being received: each chunk is written to its place in a file when it arrives.
 
     Args:
-        cache: chunks that are in it already are not `missing`.
+        cache: the client's chunk cache; chunks that are already cached do not count as `missing`.
 
     Raises:
         CorruptedChunk: if a cached chunk is damaged; the chunks of its broadcast are deleted.
@@ -157,13 +157,14 @@ class PartialRequest:
         return map_tensor(self._path, self.header.bytes)
 
     def location(self, sha256: str) -> ChunkLocation | None:
-        """Return where a chunk is; None if it is missing, or not of this request."""
+        """Return a chunk's location on disk; None if it is missing or does not belong to this request."""
         if sha256 in self.missing or sha256 not in self._starts:
             return None
         start = self._starts[sha256][0]
         return ChunkLocation(self._path, start, min(self.header.chunk, self.header.bytes - start))
 
     def _write(self, sha256: str, content: bytes | memoryview) -> None:
+        """Write a chunk at each of its offsets in the request's file, and record it in the journal."""
         starts = self._starts[sha256]
         if any(len(content) != min(self.header.chunk, self.header.bytes - start) for start in starts):
             raise MalformedMessage(f"a chunk of the wrong length, {len(content)} bytes")
@@ -175,7 +176,7 @@ class PartialRequest:
             file.write(f"{starts[0]} {len(content)} {sha256}\n")
 
     def add(self, sha256: str, content: memoryview) -> None:
-        """Write a chunk to its place.
+        """Verify a received chunk and write it to the request's file, if it is still missing.
 
         Raises:
             MalformedMessage: if its bytes do not match its SHA-256.

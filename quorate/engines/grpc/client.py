@@ -59,9 +59,9 @@ from quorate.network.outage_log import OutageLog, about_last_run
 from quorate.network.serialization import byte_ranges, map_bytes, mismatch
 from quorate.privacy.secure_aggregation import Refused
 
-_CLOCK_SECONDS = 30.0  # between two looks at the clock, which may be set, or stand still in a machine that sleeps
-_FAILURES = 3  # requests in a row after which a client ends
-_INFORM_SECONDS = 30.0  # from its start, for which a client that can't train tries to reach the server
+_CLOCK_SECONDS = 30.0  # between two clock reads; the clock may be adjusted, or pause while the machine sleeps
+_FAILURES = 3  # consecutive failed requests after which a client exits
+_INFORM_SECONDS = 30.0  # how long after its start a client that can't train tries to notify the server
 _MAY_PASS = (OSError, MemoryError, torch.OutOfMemoryError)
 
 
@@ -70,9 +70,9 @@ class FederationClient:
 
     Args:
         identity: the client's certificate and the server's addresses.
-        runtime: processes requests.
-        folder: for the client's state, a subfolder for each run.
-        log: is called with each event, as a line of text.
+        runtime: the client's computation, which processes requests.
+        folder: folder for the client's state, with a subfolder for each run.
+        log: callback that receives each event as a line of text.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class FederationClient:
         self._peers = PeerExchange(identity, settings, log, self._send_soon, self._start_if_complete)
 
     async def run(self, give_up: float | None = None) -> dict[str, float | None]:
-        """Process requests until the run is finished, and return the measures of its model.
+        """Process requests until the run is finished, and return the metrics of the final model.
 
         Args:
             give_up: seconds without contact with the server after which to stop; None: never.
@@ -117,7 +117,7 @@ class FederationClient:
         renewing = start_task(keep_valid(self._identity, settings, self._log), "certificate renewal", self._log)
         self._last_contact = began
         if self._problem is not None:
-            self._log(Problem(f"{self._problem.problem}; this client informs the server, and ends"))
+            self._log(Problem(f"{self._problem.problem}; this client will notify the server and exit"))
         try:
             while True:
                 await self._until_hours()
@@ -167,16 +167,19 @@ class FederationClient:
             await self._peers.close()
 
     def _seconds_left(self) -> float | None:
-        """Return the seconds for which this client takes part now; 0 if it does not, None without `hours`."""
+        """Return the seconds left in the client's active `hours`; 0 outside them, None if `hours` is not set."""
         if self._hours is None:
             return None
         now = datetime.now()
         return 0.0 if self._hours.until_start(now) else self._hours.until_end(now)
 
     async def _until_hours(self) -> None:
-        """Wait until this client takes part again."""
+        """Sleep until the client's active `hours` begin; return at once if they have begun or are not set."""
         if self._seconds_left() == 0:
-            self._log(f"disconnected: this client takes part from {self._hours}; a training that has begun goes on")
+            self._log(
+                f"disconnected: this client takes part from {self._hours}; local training that has already begun"
+                " continues"
+            )
         while self._hours is not None and (seconds := self._hours.until_start(datetime.now())):
             await asyncio.sleep(min(seconds, _CLOCK_SECONDS))
             self._last_contact = time.monotonic()
@@ -219,7 +222,7 @@ class FederationClient:
                 signs.cancel()
 
     async def _show_life(self, call: Any) -> None:
-        """Tell the server regularly that this process still runs; it may be frozen, though its connection is not."""
+        """Send periodic heartbeats, so that the server can detect a frozen process whose connection is still open."""
         interval = self._settings.keepalive
         with suppress(ServerUnreachable):
             while self._call is call and not self._ended:
@@ -231,7 +234,7 @@ class FederationClient:
         return self._accepted(header), content
 
     def _accepted(self, header: MessageHeader) -> MessageHeader:
-        """Return a message, unless the server has refused this client."""
+        """Raise if the message is the server's refusal; otherwise record the time of contact and return the message."""
         if isinstance(header, Refusal):
             if header.final:
                 raise ClientRejected(f"the server rejects this client: {header.why}")
@@ -240,6 +243,7 @@ class FederationClient:
         return header
 
     def _enter_run(self, welcome: Welcome) -> ClientStore:
+        """Open the client's store for the run that the server announces, and restore any unsettled reply."""
         self._chunk = welcome.chunk
         if self._store is None or welcome.run != self._run:
             self._run, self._store = welcome.run, ClientStore(self._folder / welcome.run)
@@ -282,7 +286,7 @@ class FederationClient:
         self._start_if_complete()
 
     async def _requested(self, header: RequestHeader) -> None:
-        """Check the tensors that a request declares, and begin to receive them."""
+        """Validate the tensors that a request header declares, and start receiving them."""
         assert self._store is not None
         if header.id == self._request:
             return
@@ -294,14 +298,14 @@ class FederationClient:
         if problem is not None:
             unfit = RunError(
                 f"the server's request does not fit this client's task: {problem}",
-                "use the task's file of the others, on data with the same columns and categories",
+                "use the same task file as the other participants, on data with the same columns and categories",
             )
             await self._failed(header.id, unfit, final=True)
             return
         if byte_ranges(header.tensors)[1] != header.bytes:
             problem = f"its tensors have {byte_ranges(header.tensors)[1]} bytes, not {header.bytes}"
         if problem is None and len(header.chunks) != -(-header.bytes // header.chunk):
-            problem = f"its {header.bytes} bytes are not {len(header.chunks)} chunks"
+            problem = f"its {header.bytes} bytes do not divide into {len(header.chunks)} chunks"
         if problem is not None:
             raise MalformedMessage(f"an invalid request: {problem}")
         if self._reply is not None:
@@ -320,6 +324,7 @@ class FederationClient:
         self._processing = start_task(self._process(received.header, received.content), "request processing", self._log)
 
     async def _process(self, header: RequestHeader, content: Tensor) -> None:
+        """Compute the reply to a request in the worker thread and start its upload; report a failure to the server."""
         assert self._store is not None
         try:
             arguments = self._runtime, self._store, header, content, self._chunk
@@ -332,7 +337,7 @@ class FederationClient:
         except Exception as error:  # of any kind: the server must be informed
             problem = error if isinstance(error, QuorateError) else RunError(f"{type(error).__name__}: {error}")
             self._log(Problem(f"round {header.round + 1} failed: {problem.problem}"))
-            self._failures += not isinstance(error, Refused)  # for a reason that lies with others
+            self._failures += not isinstance(error, Refused)  # a refusal is not this client's fault
             if self._request == header.id:
                 self._request = ""
             await self._failed(header.id, problem, final=self._failures >= _FAILURES or not _may_pass(error))
@@ -344,7 +349,7 @@ class FederationClient:
         """Inform the server that a request failed.
 
         Args:
-            final: no later request will succeed, so that the client ends.
+            final: whether no later request can succeed, so that the client exits.
         """
         if final:
             self._problem = error
@@ -354,20 +359,21 @@ class FederationClient:
                 await self._end(error)
 
     async def _end(self, error: QuorateError) -> None:
-        """Inform the server why this client ends; the server then closes the stream."""
+        """Send the server the error that makes this client exit; the server then closes the stream."""
         await self._send(Failed(id=NO_REQUEST, why=self._runtime.explain(error)[:2000]))
         self._ended = True
         if self._call is not None:
             await self._call.done_writing()
 
     def _upload_reply(self, start: int) -> None:
-        """Send the stored reply from a byte on, if there is one."""
+        """Start a background upload of the stored reply, if there is one, from byte offset `start`."""
         if self._reply is not None and self._call is not None:
             self._uploading = start_task(self._upload(self._reply, start), "reply upload", self._log)
             self._uploads.add(self._uploading)
             self._uploading.add_done_callback(self._uploads.discard)
 
     async def _upload(self, reply: ReplyHeader, start: int) -> None:
+        """Send the reply's header, then its bytes in pieces from offset `start`; stop if a newer upload has begun."""
         assert self._store is not None
         start = min(start, reply.bytes)
         with suppress(ServerUnreachable):
@@ -384,12 +390,12 @@ class FederationClient:
                 await self._pause_after(min(self._chunk, reply.bytes - offset))
 
     async def _pause_after(self, size: int) -> None:
-        """Wait for as long as so many bytes take on this client's share of its line."""
+        """Sleep for as long as `size` bytes take at the bandwidth limit `line`, if one is set."""
         if self._settings.line is not None:
             await asyncio.sleep(size / self._settings.line)
 
     def _send_soon(self, header: MessageHeader) -> None:
-        """Send a message without waiting for it, unless the client is disconnected before."""
+        """Send a message in a background task; it is dropped if the client disconnects first."""
         call = self._call
 
         async def send() -> None:
@@ -412,7 +418,7 @@ class FederationClient:
 
 
 def _may_pass(error: Exception) -> bool:
-    """Return whether the next request may succeed: the cause lies in this machine's state, or in the server's model."""
+    """Return whether the next request may succeed: the error stems from this machine's state or the server's model."""
     if not isinstance(error, QuorateError):
         return isinstance(error, _MAY_PASS)
     if isinstance(error, Forbidden):

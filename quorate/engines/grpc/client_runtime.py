@@ -26,17 +26,17 @@ class ClientRuntime:
 
     Args:
         handle: `(memory, request) -> (memory, reply)`; it runs in a thread.
-        limits: tensors that a request may have, at most, by its kind; raises QuorateError for an unknown kind.
+        limits: returns the largest tensors allowed for a kind of request; raises QuorateError for an unknown kind.
         configuration: hashes of the recipe's tables, by key.
-        facts: about the client: `samples`, ...
-        problem: why the client can't train: it informs the server, and ends.
-        enter: is called with the folder of the client's state in a run, before each request of this run.
-        accepted: is called with the numbers of each update that the server has accepted.
-        compare: returns how the client's data differ from those that a description is of.
-        sends: is called with each reply before it is stored, and so before it can be sent.
-        explain: returns what the server may learn about an error.
-        other_limits: like `limits`, for a server that uses another form of the requests; None: there is no other.
-        on_other_limits: is called for each request that has this other form.
+        facts: numeric facts about the client, such as `samples`.
+        problem: error that prevents the client from training; the client reports it to the server and exits.
+        enter: callback that receives the client's state folder for the run, before each request.
+        accepted: callback that receives the scalar values (`numbers`) of each update that the server has accepted.
+        compare: returns how the client's data differ from a given data description.
+        sends: callback for each reply before it is stored, and therefore before it can be sent.
+        explain: returns the part of an error that may be disclosed to the server.
+        other_limits: like `limits`, for a server that uses an alternative request format; None if there is none.
+        on_other_limits: callback for each request in that alternative format.
     """
 
     handle: Callable[[Tree, Request], tuple[Tree, InMemoryReply]]
@@ -68,8 +68,8 @@ def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: 
     """Process a request and store the reply; this may take long.
 
     Args:
-        id: the request's.
-        chunk: bytes of the pieces in which the reply is sent.
+        id: id of the request.
+        chunk: size in bytes of the pieces in which the reply is sent.
 
     Raises:
         QuorateError: if the task fails.
@@ -96,7 +96,7 @@ def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: 
 def run_request(
     runtime: ClientRuntime, store: ClientStore, header: RequestHeader, content: Tensor, chunk: int
 ) -> ReplyHeader:
-    """Process a request that has been received; see `compute_reply`.
+    """Deserialize a received request, then compute and store the reply with `compute_reply`.
 
     Args:
         content: (n,) of uint8, the bytes of the request's tensors.

@@ -1,4 +1,4 @@
-"""The durable state of a federation's client, a folder for each run: a crash at any point costs no accepted reply."""
+"""A federation client's durable state, in one folder per run; a crash at any point loses no accepted reply."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from quorate.network.serialization import Blob, load_tree, save_blob, save_tree,
 class ClientStore:
     """A client's state in one run, on its disk: its memory, and a reply that the server has not settled yet.
 
-    The memory after a round is stored beside the reply. When the server accepts the reply, that memory replaces the
-    client's, by one renaming: after a crash before that, the reply is sent again; after it, nothing is left to do. A
+    The memory after a round is stored next to the reply. When the server accepts the reply, that memory replaces the
+    client's, in one rename: after a crash before that, the reply is sent again; after it, nothing is left to do. A
     commitment to each accepted reply stays in `said.jsonl` (`quorate/proofs/commitments.py`).
 
     Files:
@@ -32,10 +32,10 @@ class ClientStore:
         chunks/: received pieces of a request that is not complete.
         secrets/: secrets of secure aggregation.
         model/: the trained model, as the folder of a run.
-        end.json: the measures of the final model, once the client knows that the run is finished.
+        end.json: the metrics of the final model, once the client knows that the run is finished.
 
     Args:
-        folder: created if it is missing; no other process may use it.
+        folder: the state folder, created if it is missing; no other process may use it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -47,7 +47,7 @@ class ClientStore:
         self.chunks = ChunkCache(folder / "chunks")
 
     def memory(self) -> Tree:
-        """Return the client's memory; {} at first.
+        """Return the state that the client keeps between rounds; {} at first.
 
         Raises:
             RunError: if its file is damaged.
@@ -59,8 +59,8 @@ class ClientStore:
 
         Args:
             blob: the reply's tensors.
-            next_memory: of the client.
-            commitment: to the reply, a line of JSON.
+            next_memory: the client's state after this round.
+            commitment: the commitment to the reply, as one line of JSON.
         """
         self.drop_reply()
         if commitment is not None:
@@ -92,7 +92,7 @@ class ClientStore:
         return header
 
     def reply_accepted(self) -> None:
-        """Replace the client's memory by that after the stored reply."""
+        """Apply the stored reply once it is accepted: log its commitment, and adopt the client state saved with it."""
         if self._next_memory.exists():
             if self._commitment.exists():  # after a crash, the line may be written twice
                 text = self._commitment.read_text("utf-8", "replace").removesuffix("\n")
@@ -102,17 +102,17 @@ class ClientStore:
         self.drop_reply()
 
     def drop_reply(self) -> None:
-        """Delete the stored reply, and the memory after it."""
+        """Delete the stored reply and the client state saved with it."""
         for path in (self._next_memory, self._header, self.content, self._commitment):
             path.unlink(missing_ok=True)
 
     def run_finished(self, measures: Mapping[str, float | None]) -> None:
-        """Note that the run is finished."""
+        """Record that the run is finished by writing its final metrics to `end.json`."""
         replace_file(self._end, json.dumps(dict(measures)).encode())
 
     @staticmethod
     def last_is_finished(folder: Path) -> bool | None:
-        """Return whether the last run is finished of those whose states are in a folder; None if there is none."""
+        """Return whether the most recent run with a state in `folder` has finished; None if there is no run."""
         states = [path.parent for path in folder.glob("*/chunks")]
         return (max(states, key=lambda state: state.stat().st_mtime) / "end.json").exists() if states else None
 

@@ -1,4 +1,4 @@
-"""What a client reads from its server's stream, and why a connection has failed."""
+"""Reads messages from the server's stream, and describes connection failures."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def read_message(
     """Return the server's next message.
 
     Args:
-        expected: kinds of messages.
+        expected: the message types that are allowed.
         timeout: seconds to wait; None: without limit.
 
     Raises:
@@ -53,11 +53,11 @@ async def read_message(
 
 
 def not_valid(identity: ClientIdentity, reason: str) -> RunError:
-    """Return the error that a server's certificate is not valid for a client, for a reason of gRPC."""
+    """Build the error for a server certificate that is expired or invalid, given gRPC's failure reason."""
     if "has expired" in reason:
         return RunError(
             f"the certificate of the server of federation `{identity.federation}` has expired ({reason})",
-            "its operator types `quorate federation renew FOLDER`, and restarts it; check this machine's clock, too",
+            "ask its operator to run `quorate federation renew FOLDER` and restart it; also check this machine's clock",
         )
     return RunError(
         f"the server's certificate is not valid for federation `{identity.federation}` ({reason})",
@@ -66,7 +66,7 @@ def not_valid(identity: ClientIdentity, reason: str) -> RunError:
 
 
 def reason_of(error: BaseException) -> str:
-    """Return why a connection has failed, for people."""
+    """Return a human-readable reason for a failed connection."""
     if isinstance(error, MalformedMessage):
         return f"the server has sent {error.problem}"
     if isinstance(error, QuorateError):

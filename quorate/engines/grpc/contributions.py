@@ -1,4 +1,4 @@
-"""What each client has contributed: the samples of its accepted replies to requests to train."""
+"""Counts each client's contribution: the number of samples in its accepted training replies."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ _MOST = 2.0**53  # samples, which no honest client reaches: sums stay finite and
 
 
 class Contributions:
-    """Adds up samples by client, and counts each reply once, also after a crash.
+    """Adds up samples by client, and counts each reply exactly once, even after a crash.
 
-    A reply counts from its acceptance on. The sums that are stored with a commit are of the replies that commits
-    include; all other accepted replies are on the server's disk, and are counted again after a restart.
+    A reply counts as soon as it is accepted. The sums stored with a commit cover only replies that are part of a
+    commit; all other accepted replies are on the server's disk, and are counted again after a restart.
 
     Args:
         committed: the stored sums, by client.
-        accepted: replies that no commit includes.
-        sender: returns what the client of a reply is counted as.
+        accepted: accepted replies that are not part of a commit yet.
+        sender: returns the client number under which a reply is counted.
     """
 
     def __init__(
@@ -36,23 +36,23 @@ class Contributions:
             self.accept(reply)
 
     def accept(self, reply: Reply) -> None:
-        """Count a reply."""
+        """Count the samples of an accepted reply, if it is a training reply."""
         if reply.kind == "train":
             with self._lock:
                 self._accepted[self._sender(reply), reply.round] = min(_MOST, float(reply.numbers.get("samples", 0.0)))
 
     def refuse(self, reply: Reply) -> None:
-        """Don't count a reply any more, if it was accepted."""
+        """Stop counting a reply that was accepted earlier."""
         with self._lock:
             self._accepted.pop((self._sender(reply), reply.round), None)
 
     def forget(self, round: int) -> None:
-        """Don't count the replies of a round that begins anew."""
+        """Stop counting the replies of a round that is being restarted."""
         with self._lock:
             self._accepted = {key: samples for key, samples in self._accepted.items() if key[1] != round}
 
     def commit(self, used: Iterable[Reply]) -> dict[str, float]:
-        """Return the sums to store with a commit that includes some replies."""
+        """Add the `used` replies to the committed sums, and return these sums for storage."""
         with self._lock:
             for reply in used:
                 client = self._sender(reply)
@@ -61,7 +61,7 @@ class Contributions:
             return {str(client): samples for client, samples in self._committed.items()}
 
     def sums(self) -> dict[int, float]:
-        """Return the samples by client."""
+        """Return the total number of samples by client, committed or only accepted."""
         with self._lock:
             sums = dict(self._committed)
             for (client, _), samples in self._accepted.items():

@@ -32,20 +32,20 @@ class ClientStatus:
     """The state of a client; `status --json` prints these fields, `violations` as `offences`.
 
     Args:
-        number: the client's, from 0.
-        name: the client's.
-        state: "never seen"; "away": disconnected; "waiting": idle; "asked": receives a request, or trains;
-            "sending": its reply; "replied"; "refused": its recipe or data don't fit; "ended": it can't train;
-            "shut out": excluded from the run; "revoked".
+        number: the client's number, starting at 0.
+        name: the client's name.
+        state: "never seen"; "away": disconnected; "waiting": idle; "asked": receiving a request, or training;
+            "sending": uploading its reply; "replied"; "refused": its recipe or data don't match; "ended": it can't
+            train; "shut out": excluded from the run; "revoked".
         seen: seconds since its last message; None if it has never connected.
-        rounds: accepted replies to requests to train.
-        bytes_up: received from it since the server was started.
-        bytes_down: sent to it since the server was started.
-        violations: of the protocol: invalid messages, and replies that can't be used.
-        problem: why its last request failed, or why it has ended, is rejected or excluded; "" if there is no reason.
-        samples: that it has contributed since the run began: the sum over its accepted replies.
-        bytes_from_peers: of requests, which it has received from other clients instead of the server.
-        days_left: until its certificate expires; None if unknown.
+        rounds: number of accepted training replies.
+        bytes_up: bytes received from the client since the server was started.
+        bytes_down: bytes sent to the client since the server was started.
+        violations: number of protocol violations: invalid messages, and unusable replies.
+        problem: why the client's last request failed, or why it has exited or was rejected or excluded; otherwise "".
+        samples: total samples in the client's accepted replies since the run began.
+        bytes_from_peers: request bytes that the client has received from other clients instead of the server.
+        days_left: days until the client's certificate expires; None if unknown.
     """
 
     number: int
@@ -67,14 +67,14 @@ class Status:
     """The state of a run, as `quorate federation status --json` prints it.
 
     Args:
-        run: its id, or its folder.
+        run: the run's id, or its folder.
         state: "running", "stopping" or "over"; from a folder whose server has ended, also "stopped" or "failed".
         round: rounds done.
-        rounds: of the whole run; None if unknown.
-        seconds: since the run was started, without the time between a crash and the restart.
+        rounds: total rounds of the run; None if unknown.
+        seconds: elapsed time since the run was started, excluding downtime between a crash and the restart.
         eta: seconds left, estimated from the rounds since the last start; None if none is done yet.
-        accuracy: of the last evaluation; None if there was none.
-        clients: all of them, connected or not; none if the server has ended.
+        accuracy: accuracy at the last evaluation; None if there was none.
+        clients: status of every client, connected or not; empty if the server has ended.
         error: why the run was stopped or has failed; "" if it was not.
     """
 
@@ -148,6 +148,7 @@ async def control_server(identity: ServerIdentity, address: str, handlers: Contr
 
 
 async def _require_operator(identity: ServerIdentity, context: Any) -> str:
+    """Return the name of the calling operator; abort the call if its certificate is not an operator's."""
     certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
     try:
         return identity.authenticate_operator(certificate)
@@ -170,7 +171,7 @@ def status(operator: ClientIdentity, address: str | None = None) -> Status:
 
 
 def stop(operator: ClientIdentity, address: str | None = None) -> None:
-    """Stop a server; see `status` for arguments and errors."""
+    """Ask a running server to stop; see `status` for arguments and errors."""
     _call(operator, address, "Stop")
 
 
@@ -180,7 +181,7 @@ def to_json(status: Status) -> bytes:
 
 
 def from_json(text: bytes) -> Status:
-    """Read a status.
+    """Parse a `Status` from JSON.
 
     Raises:
         RunError: if it is not valid.
@@ -197,6 +198,7 @@ def from_json(text: bytes) -> Status:
 
 
 def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
+    """Call a method of the control service, trying each address in turn, and return the raw reply."""
     options = [("grpc.max_receive_message_length", _REPLY_BYTES), ("grpc.enable_http_proxy", 0)]
     deadline, failures = time.monotonic() + _TIMEOUT, []
     for target in [address] if address is not None else operator.addresses:
@@ -219,7 +221,7 @@ def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
 def _explained(code: Any, details: str) -> str:
     """Return the likely cause of a failed connection."""
     if is_foreign(details):
-        return "its certificate is not of this federation"
+        return "its certificate does not belong to this federation"
     if "refused" in details:
         return "connection refused: no server listens there"
     if "Socket closed" in details or "Connection reset" in details:

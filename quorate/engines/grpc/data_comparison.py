@@ -1,6 +1,6 @@
-"""Each client compares its data with a description of the server's test data, before it takes part.
+"""Before it takes part, each client compares its data with a description of the server's test data.
 
-So other codes, units and columns are noticed before the first round. A client reports only which columns differ.
+This catches different encodings, units and columns before the first round. A client reports only which columns differ.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from quorate.network.frames import MessageHeader, frame
 from quorate.tasks.data.description import Description, Difference
 
 Compare = Callable[[Description], Sequence[Difference]]
-"""Returns how a client's data differ from others."""
-_ALLOW = "; if they are right, `compare_data = false` in [federation] of this client's recipe"
+"""A function that returns how a client's data differ from a given data description."""
+_ALLOW = "; if the data are correct, set `compare_data = false` in [federation] of this client's recipe"
 
 
 async def compared(stream: ClientStream, hello: Hello, rules: SessionRules) -> Compared | None:
-    """Let a client compare its data with the server's, and return its reply; None if it has disconnected."""
+    """Ask a client to compare its data with the server's, and return its reply; None if it has disconnected."""
     if rules.data is None or COMPARES not in hello.facts:
         problem = columns_problem(hello, rules.fingerprints)
         return Compared(why=problem or "", ends=problem is not None)
@@ -34,12 +34,12 @@ async def compared(stream: ClientStream, hello: Hello, rules: SessionRules) -> C
 
 
 async def first_message(call: Any, compare: Compare, log: Callable[[str], None], seconds: float) -> MessageHeader:
-    """Compare a client's data if the server asks for it, and return the server's `Welcome`, or its refusal.
+    """Return the server's `Welcome` or `Refusal`, after comparing the client's data if the server asks for that.
 
     Args:
-        call: the stream.
-        log: is called with each difference that does not prevent a common model.
-        seconds: that the server has for a message.
+        call: the gRPC stream to the server.
+        log: callback for each difference that does not prevent training a shared model.
+        seconds: timeout for each message from the server.
 
     Raises:
         DataError: if the data can't be used for a common model; the server is informed.
@@ -56,16 +56,16 @@ async def first_message(call: Any, compare: Compare, log: Callable[[str], None],
 
 
 def reply_of(found: Sequence[Difference]) -> Compared:
-    """Return what the server learns of a client's comparison: no value."""
+    """Build the reply that tells the server which differences were found, without revealing data values."""
     wrong = [each for each in found if each.how != "odd"]
     return Compared(why="; ".join(each.public for each in wrong or found)[:2000], ends=bool(wrong))
 
 
 def report(found: Sequence[Difference], whose: str, log: Callable[[str], None]) -> None:
-    """Tell a client's owner how its data differ.
+    """Log minor differences between this client's data and the reference data, and raise on serious ones.
 
     Args:
-        whose: are the others: "the server's".
+        whose: owner of the reference data, as it appears in messages, such as "the server's".
 
     Raises:
         DataError: if the data can't be used for a common model.
@@ -76,4 +76,6 @@ def report(found: Sequence[Difference], whose: str, log: Callable[[str], None]) 
         hint = "; ".join(dict.fromkeys(each.hint for each in wrong)) + (_ALLOW if wrong[0].how == "unlikely" else "")
         raise DataError(f"this client's data don't fit {whose}: {problems}", hint)
     for each in found:
-        log(Problem(f"this client's data may not fit {whose}: {each.problem}; {each.hint}, unless they are right"))
+        log(
+            Problem(f"this client's data may not fit {whose}: {each.problem}; {each.hint}, unless the data are correct")
+        )

@@ -1,6 +1,6 @@
-"""The port of a federation's server for clients: gRPC over mutual TLS.
+"""The port on which a federation's server listens for clients: gRPC over mutual TLS.
 
-A server that runs one training after another keeps its port open between them: see `shared_port`.
+A server that runs several training runs in sequence keeps its port open between them: see `shared_port`.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ Serve = Callable[[object, Any], Awaitable[None]]
 
 
 class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Passes calls to the server that runs now.
+    """Routes gRPC calls to the server of the current training run.
 
     Args:
-        always: methods that are served whatever runs.
+        always: handlers of the methods that are available even when no run is active, by name.
     """
 
     def __init__(self, always: Mapping[str, Any]) -> None:
@@ -40,7 +40,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._always, self._current = always, dict[str, Any]()
 
     def service(self, handler_call_details: Any) -> Any:
-        """Return the handler of a call, as gRPC asks for it; None if there is none."""
+        """Return the handler for an incoming call, or None if there is none; gRPC calls this."""
         service, _, method = handler_call_details.method.removeprefix("/").partition("/")
         if service != SERVICE:
             return None
@@ -54,6 +54,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
         streams, over = set[asyncio.Task[None]](), asyncio.Event()
 
         async def ending(requests: object, context: Any) -> None:
+            """Serve one client stream, and abort it with UNAVAILABLE when the enclosing context exits."""
             stream, ends = asyncio.ensure_future(serve(requests, context)), asyncio.create_task(over.wait())
             streams.add(stream)
             try:
@@ -78,8 +79,8 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 async def _unavailable(_: object, context: Any) -> None:
-    """End the stream of a client that wants to train; it tries again."""
-    await context.abort(grpc.StatusCode.UNAVAILABLE, "no training runs now")
+    """Abort a client's stream because no training run is active; the client retries later."""
+    await context.abort(grpc.StatusCode.UNAVAILABLE, "no training run is active now")
 
 
 _SHARED: ContextVar[_SharedPort | None] = ContextVar("port", default=None)
@@ -92,7 +93,7 @@ async def shared_port(
     """Listen at HOST:PORT for all servers that run within the context, and yield the port.
 
     Args:
-        always: methods that are served whatever runs, by name.
+        always: handlers of the methods that are available even when no run is active, by name.
 
     Raises:
         RunError: if it is not possible to listen at the address.
@@ -116,13 +117,13 @@ async def listening(
     reply: Reply | None = None,
     streams: Mapping[str, Serve] | None = None,
 ) -> AsyncIterator[int]:
-    """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
+    """Listen for clients at HOST:PORT while the context lasts, and yield the port; port 0 picks a free one.
 
     Args:
-        serve: is called with each client's stream.
-        clients: their number.
-        reply: answers the questions of clients before they take part; None: there are none.
-        streams: serves the streams of others than clients, by the name of their method.
+        serve: handler for each client's stream.
+        clients: number of clients.
+        reply: handler for the questions that clients ask before they take part; None if there are none.
+        streams: handlers for the streams of participants other than clients, by method name.
 
     Raises:
         RunError: if the server can't listen at the address.
@@ -142,7 +143,7 @@ async def listening(
 def _started(
     handler: Any, calls: int, identity: ServerIdentity, settings: FederationSettings, address: str
 ) -> AbstractAsyncContextManager[int]:
-    """Serve at most so many calls at a time while the context lasts, and yield the port."""
+    """Return a context manager that runs a gRPC server for up to `calls` concurrent calls, and yields its port."""
     handlers = handler, grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
     options = [*channel_options(settings), *FIXED_WINDOW]
     failure = RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443")

@@ -1,7 +1,7 @@
-"""The numbers of a run's clients as places: a newcomer gets that of a client which has been away for long.
+"""Treats a run's client numbers as reusable slots: a newcomer takes the number of a long-absent client.
 
-What a client has contributed, and whether it is excluded, is known by its registration, also when others have its
-number. All methods are for the event loop, except `note_exclusion`.
+Contributions and exclusions are tracked by a client's registration, so they stay with it when its number is reassigned.
+Call all methods on the event loop, except `note_exclusion`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _INVALID = "it has sent invalid messages"
 
 
 class Places:
-    """Who has which number.
+    """Tracks which registered client holds each client number, and reassigns the numbers of absent clients.
 
     Args:
-        violations: of the protocol before a restart, by registration.
+        violations: number of protocol violations before a restart, by registration.
     """
 
     def __init__(self, sessions: ClientSessions, store: ServerStore, violations: Mapping[str, int]) -> None:
@@ -33,12 +33,13 @@ class Places:
             session.excluded = self._excluded.get(session.registration)
 
     def vacant(self, absence: float) -> list[int]:
-        """Return the numbers of clients that have been away for some seconds, at first those that a run misses least.
+        """Return the numbers of idle clients that have been disconnected for `absence` seconds, most dispensable first.
 
-        These are the ones that never contributed, or are excluded; then those that left first.
+        Clients that never contributed or are excluded come first, then those that left earliest.
         """
 
         def value(session: ClientSession) -> tuple[bool, float]:
+            """Return a sort key that is lowest for the client that should be replaced first."""
             contributes = session.last_accepted is not None and not self._sessions.is_excluded(session)
             return contributes, session.disconnected_at
 
@@ -48,7 +49,7 @@ class Places:
         return [session.number for session in sorted(away, key=value)]
 
     def hand_over(self, registration: int) -> None:
-        """Give a newcomer its number."""
+        """Assign a newcomer the client number in its registration, replacing the previous holder."""
         client, predecessors = number_and_predecessors(registration)
         before = self._sessions.clients[client]
         if before.violations:
@@ -57,7 +58,7 @@ class Places:
         self._sessions.replace(client, predecessors)
 
     def note_exclusion(self, registration: int, why: str) -> None:
-        """Note that the program has excluded a client."""
+        """Record that the program has excluded a client."""
         self._excluded[registration] = why
 
     def exclusions(self) -> dict[int, str]:

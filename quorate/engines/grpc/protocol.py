@@ -18,22 +18,29 @@ PROTOCOL = 1
 METHOD = "Talk"
 SERVICE = "quorate.Federation"
 NO_REQUEST = "0" * 32
-"""The id in messages that belong to no request: `Failed`, why the client ends; `RequestState`, a note for the client's
-log. Version 0.1 ignores both."""
+"""The id in messages that belong to no request.
+
+In `Failed` it marks the reason why the client exits; in `RequestState`, a note for the client's log. Version 0.1
+ignores both.
+"""
 ALIVE = "f" * 32
-"""The id in `Failed` of a client that says that it still runs, and after how many seconds it will do so again. Servers
-without this id ignore the message."""
+"""The id that marks a `Failed` message as a client's heartbeat, which carries the seconds until the next one.
+
+Servers that don't know this id ignore the message.
+"""
 KEEPALIVE = "keepalive"
-"""The fact in `Hello` of a client whose program exchanges messages with others: seconds after which it acknowledges
-again what it has received, and so shows that it still runs. Clients without this fact don't."""
+"""The fact in `Hello` that holds the heartbeat interval, in seconds, of a client whose messages are relayed.
+
+The client repeats its acknowledgement at this interval to show that it is alive. Clients without this fact don't.
+"""
 SETTING, FILE = "setting ", "file "
 """Prefixes of facts in `Hello` that are fingerprints: of a setting, and of a file of the task's code."""
 LIMIT = "limit "
-"""Prefix of facts in `Hello` that are settings with which a client may give less than the server's recipe asks."""
+"""Prefix of the facts in `Hello` that are limits, which a client may set more strictly than the server's recipe."""
 COLUMNS = "columns"
 """The fact in `Hello` that is a fingerprint of the names of the table's columns."""
 COMPARES = f"{COLUMNS} and values"
-"""The fact in `Hello` that a client can compare its data with the server's; others are not sent `DataDescription`."""
+"""The fact in `Hello` that marks a client as able to compare data; only such clients are sent `DataDescription`."""
 CLASSES = f"{COLUMNS} of classes"
 """The fact in `Hello` that is a fingerprint of the names of the classes; earlier servers ignore it by its prefix."""
 BASE_WEIGHTS, BASE_PREPROCESSOR = f"{COLUMNS} of base weights", f"{COLUMNS} of base preprocessor"
@@ -41,14 +48,13 @@ BASE_WEIGHTS, BASE_PREPROCESSOR = f"{COLUMNS} of base weights", f"{COLUMNS} of b
 FROZEN = f"{COLUMNS} of frozen parameters"
 """The fact in `Hello` that is a fingerprint of the frozen parameters of a model that the task's own code builds."""
 BASE_REVISION = "base revision "
-"""Prefix of a server's fingerprint that ends with NAME@REVISION of its base model, for the message of a refusal."""
+"""Prefix of a server fingerprint whose name ends with the base model's NAME@REVISION, for use in refusal messages."""
 PROTECTED_BUFFERS = "protected buffers"
-"""The fact in `Hello` that is the number of words in which a client protects each running statistic; earlier versions
-than 0.3 lack it."""
+"""The fact in `Hello` that holds the number of words used to protect each running statistic; added in version 0.3."""
 HAS_SEAL = f"{COLUMNS} encrypted by SEAL"
-"""The fact in `Hello` that a client can encrypt its updates with SEAL; earlier servers ignore it by its prefix."""
+"""The fact in `Hello` that marks a client as able to encrypt with SEAL; earlier servers ignore it by its prefix."""
 ENOUGH_REPLIES = "enough others have replied"
-"""Why a request of secure aggregation is dropped that any of several clients can carry out; no client logs this."""
+"""The reason for dropping a secure aggregation request that other clients have answered; clients don't log it."""
 
 
 class Hello(MessageHeader):
@@ -61,17 +67,17 @@ class Hello(MessageHeader):
 
 
 class DataDescription(MessageHeader):
-    """The server's test data, described by column; a client that `COMPARES` receives it before `Welcome`."""
+    """A per-column description of the server's test data, sent before `Welcome` to clients that declare `COMPARES`."""
 
     kind = "data"
     data: Description
 
 
 class Compared(MessageHeader):
-    """A client's reply to `DataDescription`: how its data differ, without any value; "" if they don't.
+    """A client's reply to `DataDescription`: how its data differ, without data values; "" if they don't.
 
     Args:
-        ends: the client does not take part with these data.
+        ends: whether the differences keep the client from taking part.
     """
 
     kind = "compared"
@@ -143,7 +149,7 @@ class ReplyHeader(MessageHeader):
 
 
 class Piece(MessageHeader):
-    """Some bytes of a reply."""
+    """A piece of a reply's bytes, starting at `offset`."""
 
     kind = "piece"
     id: Id
@@ -151,7 +157,7 @@ class Piece(MessageHeader):
 
 
 class Failed(MessageHeader):
-    """A client could not process a request or, with `NO_REQUEST`, ends for this reason."""
+    """A client's report that it could not process a request or, with the id `NO_REQUEST`, of why it exits."""
 
     kind = "failed"
     id: Id
@@ -169,7 +175,7 @@ class RequestState(MessageHeader):
 
 
 class End(MessageHeader):
-    """The run is finished."""
+    """The server's notice that the run is finished, with the final model's metrics."""
 
     kind = "end"
     measures: dict[str, float | None]
@@ -180,7 +186,7 @@ FROM_SERVERS = (Welcome, Refusal, RequestHeader, Chunk, RequestState, End)
 
 
 def fitting(facts: Mapping[str, float]) -> dict[str, float]:
-    """Return as many facts as a `Hello` holds; fingerprints of code, which differences are only logged of, go first."""
+    """Drop facts until the rest fit into a `Hello`, starting with code fingerprints, whose mismatch is only logged."""
     excess = max(0, len(facts) - MOST_NUMBERS)
     less_needed = [name for prefix in (FILE, COMPARES, COLUMNS) for name in facts if name.startswith(prefix)]
     left_out = set(list(dict.fromkeys(less_needed))[:excess])
@@ -188,5 +194,5 @@ def fitting(facts: Mapping[str, float]) -> dict[str, float]:
 
 
 def differing(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
-    """Return the keys whose values are not the same on both sides."""
+    """Return the sorted keys whose values differ between two mappings, or that only one of them has."""
     return [key for key in sorted({*ours, *theirs}) if ours.get(key) != theirs.get(key)]

@@ -1,6 +1,7 @@
-"""Questions of clients before a run: what its task takes from the data of all sites, such as a column's categories.
+"""Queries before a run that settle task settings which depend on all sites' data, such as a column's categories.
 
-A client describes its data. The answer is that the server waits for others, counts rows, or has settled the task.
+A client describes its data. The server answers that it is waiting for other clients, that rows must be counted, or that
+the task is settled.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ _TIMEOUT = 10.0  # seconds for an answer
 
 
 class Question(BaseModel):
-    """What a client's data have that others need to know.
+    """A client's query before a run, with the description of its data that is needed to settle the task.
 
     Args:
-        comparison: the number of the last one that the client has made of its data with the others'; 0: none. Servers
-            that ask for no comparison don't know this key, and receive none.
-        compared: its result.
+        comparison: sequence number of the client's last comparison of its data with the other sites'; 0 if none.
+            Servers that request no comparison don't know this key, and are not sent it.
+        compared: result of that comparison.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -39,17 +40,17 @@ class Question(BaseModel):
     compared: Compared | None = None
 
     def answering(self, comparison: int, compared: Compared) -> Question:
-        """Return the question of a client that has compared its data."""
+        """Return a copy of this question that includes the result of a data comparison."""
         return self.model_copy(update={"comparison": comparison, "compared": compared})
 
 
 class Answer(BaseModel):
-    """What the server knows.
+    """The server's answer to a client's `Question`: its progress in settling the task.
 
     Args:
         state: "wait": not all clients have asked; "count": take part in a short run that counts rows; "settled";
             "refused": the data of the clients don't fit together.
-        task: settings of the task, or of the short run's; while others are waited for, what to compare the data with.
+        task: settings of the task or of the counting run; in state "wait", the description to compare the data with.
         why: the reason of a refusal, or what was left out.
     """
 
@@ -61,11 +62,11 @@ class Answer(BaseModel):
 
 
 Reply = Callable[[int, Question], Answer]
-"""Returns the answer to the client with a number."""
+"""A function that returns the server's answer, given a client's number and its question."""
 
 
 def handler(identity: ServerIdentity, reply: Reply) -> Any:
-    """Return gRPC's handler of questions; only clients of the federation are answered."""
+    """Return the gRPC handler that answers questions; only clients of the federation are served."""
 
     async def answer(data: bytes, context: Any) -> bytes:
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
@@ -83,7 +84,7 @@ def handler(identity: ServerIdentity, reply: Reply) -> Any:
 
 
 async def ask(identity: ClientIdentity, question: Question, settings: FederationSettings) -> Answer | None:
-    """Ask the server; None if it can't be reached now.
+    """Send the server a question, and return its answer; None if it can't be reached now.
 
     Raises:
         RunError: if it is not the server of this client's federation, or its answer is invalid.

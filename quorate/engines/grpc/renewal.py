@@ -1,4 +1,4 @@
-"""Clients renew their certificates themselves: in time, they request a new one over their authenticated connection.
+"""Automatic certificate renewal: before expiry, a client requests a new one over its authenticated connection.
 
 A server with the authority's key signs it. Where that key is kept elsewhere, the client is told what to type; see also
 `quorate.runs.federation.reminders`.
@@ -27,16 +27,16 @@ T = TypeVar("T")
 METHOD = "Renew"
 _BYTES = 1 << 16  # of a request, at most
 _TIMEOUT = 10.0  # seconds for an answer
-_INTERVAL = 3600.0  # seconds between two looks at a certificate, at most
-_LOOKS = 100  # during its validity, at least
+_INTERVAL = 3600.0  # maximum seconds between two expiry checks
+_LOOKS = 100  # minimum number of expiry checks during a certificate's validity
 
 
 class Renewal(BaseModel):
-    """A server's reply.
+    """The server's reply to a request for a new certificate.
 
     Args:
-        certificate: the new one, as PEM; "": there is none.
-        why: there is none.
+        certificate: the new certificate, as PEM; "" if none was issued.
+        why: the reason why no certificate was issued.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True)
@@ -65,7 +65,7 @@ def handler(identity: ServerIdentity) -> Any:
 async def while_renewing(
     main: Coroutine[Any, Any, T], identity: ClientIdentity, settings: FederationSettings, log: Callable[[str], None]
 ) -> T:
-    """Return a coroutine's result, and meanwhile keep a client's certificate valid; see `keep_valid`."""
+    """Await a coroutine and return its result, keeping the client's certificate valid meanwhile; see `keep_valid`."""
     renewing = start_task(keep_valid(identity, settings, log), "certificate renewal", log)
     try:
         return await main
@@ -74,10 +74,10 @@ async def while_renewing(
 
 
 async def keep_valid(identity: ClientIdentity, settings: FederationSettings, log: Callable[[str], None]) -> None:
-    """Renew a client's certificate whenever it is time, until this is cancelled.
+    """Renew a client's certificate whenever renewal is due; runs until it is cancelled.
 
     Args:
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
     """
     reminders = Reminders()
     if identity.bundle is None:
@@ -98,7 +98,7 @@ async def keep_valid(identity: ClientIdentity, settings: FederationSettings, log
 
 
 async def _renew(identity: ClientIdentity, settings: FederationSettings) -> str:
-    """Renew a certificate, and return why the server refuses; "" also if it can't be reached now."""
+    """Request and install a new certificate; return the reason for a refusal, or "" on success or if unreachable."""
     request = x509.request(identity.key).certificate
     for address in identity.addresses:
         try:

@@ -57,7 +57,7 @@ _POLL_SECONDS = 0.05
 _MISSED_SECONDS = 5.0  # after which the log names clients that the program waits for
 _REMIND_SECONDS = 60.0  # between two such lines
 _NAMED = 10  # clients in such a line
-_REASON = 150  # signs of the reason why one of them has ended
+_REASON = 150  # characters of the reason why one of them has ended
 
 
 def _registration(reply: Reply) -> int:
@@ -80,9 +80,9 @@ def start_program(
     """Run a program in a thread of its own, with one torch thread.
 
     Args:
-        program: awaits nothing but `Await`.
-        loop: runs what the program awaits.
-        located: adds to an error of the task where it happened.
+        program: the coroutine to run; it may only await `Await` objects.
+        loop: the event loop that runs the coroutines which the program awaits.
+        located: converts an error of the task into a `RunError` that says where it happened.
     """
     result: Future[T] = Future()
     threading.Thread(target=_drive, args=(program, loop, located, result), name="program", daemon=True).start()
@@ -95,13 +95,16 @@ def _drive(
     located: Callable[[QuorateError], RunError],
     result: Future[T],
 ) -> None:
+    """Step a program's coroutine to its end, running each `Await` on the event loop, and set `result`."""
     torch.set_num_threads(1)
     step: Callable[[], Any] = partial(program.send, None)
     try:
         while True:
             awaited = step()
             if not isinstance(awaited, Await):
-                raise RunError(f"the program awaits {awaited!r}, which is no call of its server", "don't use asyncio")
+                raise RunError(
+                    f"the program awaits {awaited!r}, which is not a call to its server", "don't use asyncio"
+                )
             try:
                 step = partial(program.send, asyncio.run_coroutine_threadsafe(awaited.start(), loop).result())
             except QuorateError as error:
@@ -123,15 +126,15 @@ class FederationServer(StoredRounds):
 
     Args:
         store: the state that survives a crash.
-        rules: what is required of clients.
+        rules: the requirements that clients must meet.
         size: the number of clients, connected or not.
-        recorder: of metrics and evaluations; what it restores is the store's.
-        round_log: of requests and replies.
-        facts: of the recorder, stored with each commit.
+        recorder: recorder of metrics and evaluations; restored state comes from `store` instead.
+        round_log: log of requests and replies.
+        facts: returns the recorder's facts, which are stored with each commit.
         clock: seconds that the run had taken before a restart.
-        violations: of clients before a restart, by registration.
-        rounds: of the whole run, for the status.
-        samples: that clients had contributed before a restart, by registration.
+        violations: clients' protocol violations before a restart, by registration.
+        rounds: total rounds of the run, for the status.
+        samples: samples that clients had contributed before a restart, by registration.
     """
 
     def __init__(
@@ -160,7 +163,7 @@ class FederationServer(StoredRounds):
         self._finished, self._present = False, list[int]()
         self._contributions = Contributions(samples or {}, store.accepted(), _registration)
         self.participant: Callable[[int], int | None] = lambda client: None
-        """Returns to whom a registration belongs: equal numbers mean the same participant. None: to itself only."""
+        """Maps a registration to the id of the participant who owns it; to None if it is linked to no other."""
         self.auditors: Auditors | None = None
         """The auditors of masked updates, if the recipe has such audits."""
         self.places = Places(self.sessions, store, violations or {})
@@ -196,6 +199,7 @@ class FederationServer(StoredRounds):
         return bool(await Await(lambda: self._arrivals(until)))
 
     async def _arrivals(self, until: float) -> bool:
+        """Wait until the set of present clients changes; return False if the time `until` passes first."""
         reminding = start_task(self._remind(), "reminder of missing clients", self._rules.log)
         try:
             return await self._wait(lambda: self.sessions.present() != self._present, until)
@@ -203,14 +207,14 @@ class FederationServer(StoredRounds):
             reminding.cancel()
 
     async def _remind(self) -> None:
-        """Log which clients are missing, if the program waits for long."""
+        """Periodically log which clients are missing while the program waits for them."""
         while True:
             await asyncio.sleep(max(_MISSED_SECONDS, self._reminded + _REMIND_SECONDS - time.monotonic()))
             self._reminded = time.monotonic()
             self._rules.log("; ".join([f"round {self._done + 1} waits for clients", *self._absent()]))
 
     def _absent(self) -> list[str]:
-        """Return which clients can't be selected, and why."""
+        """Return log fragments that list the clients which can't be selected, grouped by reason."""
         absent: dict[str, list[str]] = {}
         for each in self.sessions.clients:
             named = f"`{each.name}`"
@@ -244,9 +248,10 @@ class FederationServer(StoredRounds):
         return Broadcast.of(request, self._last_broadcast[1])
 
     def _send(self, clients: Sequence[int], replied: Collection[int], broadcast: Broadcast) -> None:
+        """Send a request to `clients`, and queue a failure for each client that has already `replied` in this round."""
         self.sessions.send_requests(clients, broadcast)
         for client in sorted(replied):  # the program would wait for them in vain
-            failure = ClientFailure(client, broadcast.header.round, "it has replied in this round before")
+            failure = ClientFailure(client, broadcast.header.round, "it has already replied in this round")
             self.sessions.replies.append(failure)
 
     async def reply(self, until: float = inf) -> Reply | ClientFailure | None:
@@ -283,7 +288,7 @@ class FederationServer(StoredRounds):
         self.on_loop(lambda: self.sessions.reply_refused(stored, why, malicious, final))
         stored.path.unlink(missing_ok=True)
         if final and (participant := self.participant(stored.registration)) is not None:
-            self._exclude(participant, f"client {reply.client} is of the same volunteer: {why}")
+            self._exclude(participant, f"client {reply.client} belongs to the same volunteer: {why}")
 
     def leave_out(self, reply: Reply, why: str) -> None:
         super().leave_out(reply, why)
@@ -322,6 +327,7 @@ class FederationServer(StoredRounds):
         self._round_log.late(self.on_loop(lambda: [client for client in clients if self._release(client, round)]))
 
     def _release(self, client: int, round: int) -> bool:
+        """Drop a client's open request of a round; return whether it counts as late (secure aggregation's don't)."""
         request = self.sessions.clients[client].request
         if request is None or request.round != round:
             return False
@@ -376,6 +382,9 @@ class FederationServer(StoredRounds):
     # On the event loop.
 
     async def _wait(self, condition: Callable[[], bool], until: float) -> bool:
+        """Wait for a condition on the sessions; return False if `until` passes first, and raise if the run is
+        stopped.
+        """
         met = await wait_until(self.sessions, lambda: self._stop is not None or condition(), until - self.now())
         if self._stop is not None:
             raise self._stop
@@ -392,7 +401,7 @@ class FederationServer(StoredRounds):
         self.sessions.changed.set()
 
     def evaluated(self, measures: Mapping[str, float]) -> None:
-        """Note an evaluation for the status."""
+        """Remember an evaluation's accuracy for the status report."""
         self._accuracy = measures.get("accuracy", self._accuracy)
 
     def status(self) -> Status:
@@ -409,7 +418,7 @@ class FederationServer(StoredRounds):
         return Status(self._rules.run, state, self._done, self._rounds, self.now(), eta, self._accuracy, clients)
 
     def samples(self) -> dict[int, float]:
-        """Return what clients have contributed, by registration; from any thread."""
+        """Return the number of samples that each client has contributed, by registration; thread-safe."""
         return self._contributions.sums()
 
     async def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
@@ -479,8 +488,8 @@ async def broadcast_end(
     which is killed meanwhile and started again continues with the others.
 
     Args:
-        measures: of the final model.
-        settings: the recipe's.
+        measures: metrics of the final model.
+        settings: the recipe's [federation] settings.
         informed: clients that are not waited for; None: those that the store names.
     """
     began = time.monotonic()
@@ -488,6 +497,7 @@ async def broadcast_end(
     sent, took_part = set[int](), store.last_accepted().keys()
 
     def expected(client: ClientSession, now: float) -> bool:
+        """Return whether the server should keep waiting for a client to learn that the run has ended."""
         if client.stream is not None:
             return now < began + _DELIVERY_SECONDS
         if client.number in informed or client.excluded is not None:
@@ -530,13 +540,13 @@ async def inform_absent_clients(
     """Listen for the clients of a finished run that do not know of its end, if there are any.
 
     Args:
-        folder: the store's.
+        folder: folder of the server's store.
         size: the number of clients.
-        rules: their `run` is replaced by the store's.
+        rules: requirements for clients; their `run` is replaced by the run id in the store.
         address: HOST:PORT.
-        measures: of the final model.
-        on_listening: is called with the port.
-        started_again: listen also for clients that were informed, as they may have been started again since.
+        measures: metrics of the final model.
+        on_listening: callback that receives the port once the server listens.
+        started_again: also listen for clients that were already informed, since they may have been restarted.
     """
     with closing(ServerStore(folder, identity.registry.registrations)) as store:
         last, informed = store.last_accepted(), set[int]() if started_again else store.informed()

@@ -1,14 +1,14 @@
-"""The durable state of a federation's server, in its run's folder: a crash at any point costs no round.
+"""The durable state of a federation's server, in the run folder: a crash at any point loses no round.
 
-Facts are in SQLite, large tensors in files that it names. A file is on the disk before a transaction names it, and is
-deleted after another transaction has dropped the name.
+Metadata is in SQLite, and large tensors are in files that the database refers to. A file is on disk before a
+transaction refers to it, and is deleted after another transaction has dropped the reference.
 
-A round ends in two steps. `prepare` writes its result to the disk before anything is recorded or sent of it, so that a
-restarted server never computes a second result, with other noise. `commit` follows when the round is recorded; it is
-written in the background, and everything that is stored later, such as a request, waits for it.
+A round ends in two steps. `prepare` writes the result to disk before any of it is recorded or sent, so that a restarted
+server never computes a second result with different noise. `commit` follows once the round is recorded; it is written
+in the background, and everything that is stored later, such as a request, waits for it.
 
-What belongs to a client is stored under its registration (`quorate.network.identity.client_registry`), so that the
-next client with the same number begins without it.
+A client's data are stored under its registration (`quorate.network.identity.client_registry`), so that the next client
+with the same number does not inherit them.
 """
 
 from __future__ import annotations
@@ -68,9 +68,12 @@ _DELETE_EARLIER = """
 DELETE FROM asked WHERE state != 'open' AND round < (
     SELECT max(round) FROM asked AS later WHERE later.client = asked.client AND later.state IN ('accepted', 'refused'));
 """
-"""Rounds may be more than commits. No client is sent a request of an earlier round than its last reply's."""
+"""SQL that deletes each client's closed requests from rounds before its last reply.
+
+There may be more rounds than commits, and a client is never sent a request for a round before that of its last reply.
+"""
 _SPECS = TypeAdapter(tuple[Spec, ...])
-_BACKUP = "restore another backup; stop a server before you copy its folder, so that all files are of one moment"
+_BACKUP = "restore another backup; stop the server before you copy its folder, so that all files are consistent"
 _SMALL = 1 << 16  # bytes that are written faster than they are passed to a thread
 
 
@@ -93,16 +96,16 @@ class StoredReply:
 
     @property
     def registration(self) -> int:
-        """Of the client."""
+        """The registration of the client that has sent the reply."""
         return registration(self.client, self.predecessors)
 
     def message(self, name: str) -> Message:
         return deserialize(self.specs, map_tensor(self.path, byte_ranges(self.specs)[1]))[name]
 
     def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
-        """Fill a tensor (n,) with the entries of a message's first tensor from `start` on, and return it.
+        """Read elements of a message's first tensor, starting at index `start`, into `out` (n,), and return `out`.
 
-        Unlike the pages of a mapping, what is read does not add up in the memory of the process.
+        Unlike memory-mapped pages, data read this way do not accumulate in the memory of the process.
 
         Raises:
             RunError: if the file is too short.
@@ -132,7 +135,7 @@ def stored_reply(registration: int, header: ReplyHeader, path: Path) -> StoredRe
 
 
 def move_into_place(part: Path, path: Path) -> None:
-    """Give a reply that is received completely its final name, durably."""
+    """Durably rename a fully received reply file to its final path."""
     sync_file(part)
     part.replace(path)
     sync_folder(path.parent)
@@ -142,18 +145,20 @@ class PartialReply:
     """A reply that is being received: its bytes are hashed and written in a thread while the next ones arrive.
 
     Args:
-        header: the client's, checked before.
-        part: the file; bytes that it holds already are kept up to the header's `start`.
+        header: the reply's header, already validated.
+        part: the partial file; its existing bytes are kept up to the header's `start`.
 
     Raises:
-        MalformedMessage: if the header's `start` is behind the last byte received.
+        MalformedMessage: if the header's `start` is beyond the last byte received.
     """
 
     def __init__(self, header: ReplyHeader, part: Path, now: float) -> None:
         self.header, self.part, self.last_progress = header, part, now
         stored = part.stat().st_size if part.exists() else 0
         if header.start > min(stored, header.bytes):
-            raise MalformedMessage(f"a reply from byte {header.start} on, of which only {stored} bytes are stored")
+            raise MalformedMessage(
+                f"a reply that resumes at byte {header.start}, though only {stored} bytes are stored"
+            )
         self._file = part.open("ab")
         self._file.truncate(header.start)
         self._digest = hashlib.sha256()
@@ -170,7 +175,7 @@ class PartialReply:
         return self.received == self.header.bytes
 
     async def write(self, offset: int, content: memoryview, now: float) -> None:
-        """Append bytes, after those before are written.
+        """Append a piece of the reply to the file, once the previous write has finished.
 
         Raises:
             MalformedMessage: if they do not follow the last ones, or exceed the declared length.
@@ -240,12 +245,12 @@ class OpenRequest:
 
 @dataclass(frozen=True)
 class ServerCheckpoint:
-    """The last commit.
+    """The server's state at its last commit.
 
     Args:
         round: rounds done.
-        state: the program's.
-        facts: the engine's, JSON.
+        state: the program's state.
+        facts: the engine's metadata, as JSON values.
     """
 
     round: int
@@ -253,19 +258,19 @@ class ServerCheckpoint:
     facts: Mapping[str, Any]
 
     def of_run(self) -> Checkpoint:
-        """Return it in the form from which a run's records continue."""
+        """Convert this commit into the `Checkpoint` from which a run's records are resumed."""
         return Checkpoint(self.round, self.state, {0: {}}, [self.facts])
 
 
 @dataclass(frozen=True)
 class PreparedCommit:
-    """The result of a round that a crash has kept from being committed.
+    """The result of a round that was written to disk, but not committed because of a crash.
 
     Args:
-        round: rounds done with it.
-        state: the program's.
-        used: the replies that it includes.
-        records: what is to be recorded of the round, JSON.
+        round: number of completed rounds, including this one.
+        state: the program's state.
+        used: the replies that the result includes.
+        records: data to record for the round, as JSON values.
     """
 
     round: int
@@ -286,13 +291,13 @@ class BackgroundWriter:
         self._error: BaseException | None = None
 
     def submit(self, write: Callable[[], None]) -> None:
-        """Write in the background."""
+        """Queue a write function for the background thread."""
         if self._error is not None:
             raise self._error
         self._last = self._pool.submit(self._do, write)
 
     def write(self, write: Callable[[], None]) -> None:
-        """Write before this returns if nothing is pending, else in the background."""
+        """Run a write function synchronously if no write is pending; otherwise queue it for the background thread."""
         if self._last is not None and not self._last.done():
             self.submit(write)
         else:
@@ -300,7 +305,7 @@ class BackgroundWriter:
             write()
 
     def flush(self) -> None:
-        """Wait until nothing is pending."""
+        """Wait for all pending writes, and raise the error of any that failed."""
         if self._last is not None:
             self._last.result()
             self._last = None
@@ -308,13 +313,14 @@ class BackgroundWriter:
             raise self._error
 
     def close(self) -> None:
-        """Write what is pending, and end the thread."""
+        """Finish the pending writes, and stop the thread."""
         try:
             self.flush()
         finally:
             self._pool.shutdown()
 
     def _do(self, write: Callable[[], None]) -> None:
+        """Run a write function unless an earlier one has failed, and remember its error."""
         try:
             if self._error is None:
                 write()
@@ -341,8 +347,8 @@ class ServerStore:
     """The durable state of a server; all methods but `reply_path` are for one thread at a time.
 
     Args:
-        folder: created if it is missing.
-        registrations: of the clients, by number; of those without one, it is the number.
+        folder: the store's folder, created if it is missing.
+        registrations: each client's registration, by number; it defaults to the client's number.
 
     Raises:
         RunError: if it is damaged.
@@ -403,15 +409,15 @@ class ServerStore:
         return self._db
 
     def registration(self, client: int) -> int:
-        """Return the registration of the client that has a number."""
+        """Return the registration of the client that currently has this number."""
         return self._registrations.get(client, client)
 
     def register(self, client: int, registration: int) -> None:
-        """Give a client's number to another client, from any thread."""
+        """Assign a client number to a new registration; may be called from any thread."""
         self._registrations[client] = registration
 
     def _by_number(self, rows: Iterable[tuple[int, T]]) -> dict[int, T]:
-        """Return what is stored under registrations by number, without clients whose numbers others have."""
+        """Re-key (registration, value) rows by client number, dropping clients whose number has been reassigned."""
         found = dict[int, T]()
         for key, value in rows:
             client, _ = number_and_predecessors(key)
@@ -420,15 +426,16 @@ class ServerStore:
         return found
 
     def _fact(self, name: str) -> str | None:
+        """Return a value from the `facts` table by name, or None."""
         row = self._db.execute("SELECT value FROM facts WHERE name = ?", (name,)).fetchone()
         return None if row is None else str(row[0])
 
     def note(self, name: str, text: str) -> None:
-        """Store a text of the program; it is on the disk when this returns."""
+        """Store a named text for the program; it is on disk when this returns."""
         self._flushed().execute("REPLACE INTO facts VALUES (?, ?)", (f"note {name}", text))
 
     def noted(self, name: str) -> str | None:
-        """Return a text of the program; None if there is none."""
+        """Return the text that `note` stored under a name; None if there is none."""
         self.flush()
         return self._fact(f"note {name}")
 
@@ -440,7 +447,7 @@ class ServerStore:
             database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def forget(self, round: int) -> None:
-        """Delete the requests and accepted replies of a round that begins anew."""
+        """Delete the requests and accepted replies of a round that is being restarted."""
         paths = [reply.path for reply in self.accepted() if reply.round == round]
         self._replied = {key for key in self._replied if key[1] != round}
         self._db.execute("BEGIN")
@@ -451,7 +458,7 @@ class ServerStore:
             path.unlink(missing_ok=True)
 
     def _delete_orphans(self) -> None:
-        """Delete files that no row names, which a crash has left behind."""
+        """Delete reply and state files that a crash has left behind, and that the database does not refer to."""
         named = {self._path(client, id).name for client, id in self._db.execute("SELECT client, id FROM replies")}
         for request in self.open_requests():
             path = self.reply_path(request.client, request.id)
@@ -469,6 +476,7 @@ class ServerStore:
         return fields if fields and (self._folder / fields["state"]).exists() else {}
 
     def _state_file(self) -> str | None:
+        """Return the file name of the last commit's state; None if there is no commit."""
         commit = self._fact("commit")
         return None if commit is None else str(json.loads(commit)["state"])
 
@@ -499,11 +507,13 @@ class ServerStore:
             raise RunError(error.problem, _BACKUP) from error
 
     def last_accepted(self) -> dict[int, str]:
-        """Return the id of the last request of each client whose reply was accepted."""
+        """Return, for each client, the id of its last request whose reply was accepted."""
         return self._by_number(self._flushed().execute("SELECT client, id FROM last"))
 
     def mark_last(self, reply: StoredReply) -> None:
-        """Record a reply that is not kept as its client's last one, so that the client is told of the run's end."""
+        """Record a reply as its client's latest without storing it, so that the client is notified when the run
+        ends.
+        """
         self._flushed().execute("REPLACE INTO last VALUES (?, ?)", (reply.registration, reply.id))
 
     def informed(self) -> set[int]:
@@ -558,7 +568,7 @@ class ServerStore:
         return sorted({number_and_predecessors(registration)[0] for (registration,) in rows})
 
     def add_requests(self, clients: Sequence[int], round: int, kind: str, id: str) -> list[int]:
-        """Record a request to clients, and return those of them that have not replied to it before.
+        """Record a request for each of `clients` that has not already replied to it, and return those clients.
 
         When this returns, everything that was stored before is written, so that the request may be sent.
         """
@@ -572,10 +582,10 @@ class ServerStore:
         return new
 
     def close_requests(self, clients: Iterable[int], round: int, kind: str | None, state: str) -> None:
-        """Record the end of requests that have no reply.
+        """Mark the clients' unanswered requests of a round as closed.
 
         Args:
-            kind: None: of any kind.
+            kind: kind of the requests to close; None for any kind.
             state: "gone" if the client has failed, "over" if the server does not need the reply any more.
         """
         self._close_requests([self.registration(client) for client in clients], round, kind, state)
@@ -599,7 +609,7 @@ class ServerStore:
         self._close_requests([registration], round, kind, "refused")
 
     def accept(self, reply: StoredReply) -> None:
-        """Keep a reply; it is on the disk when this returns.
+        """Store an accepted reply; it is on disk when this returns.
 
         Raises:
             RunError: if another reply of the client to the same request has been accepted.
@@ -629,7 +639,7 @@ class ServerStore:
         return sorted(replies, key=lambda reply: (reply.round, reply.client))
 
     def prepare(self, round: int, state: Tree, used: Sequence[StoredReply], records: Mapping[str, Any]) -> None:
-        """Keep the result of a round until its commit; it is on the disk when this returns. See `PreparedCommit`."""
+        """Durably write a round's result ahead of its commit; see `PreparedCommit`."""
         self.flush()
         name = f"state-{round:08d}-{token_hex(4)}.safetensors"
         save_tree(self._folder / name, state)
@@ -651,7 +661,7 @@ class ServerStore:
         return PreparedCommit(fields["round"], self._load_state(fields["state"]), used, fields["records"])
 
     def commit(self, round: int, state: Tree, used: Sequence[StoredReply], facts: Mapping[str, Any]) -> None:
-        """Keep a state and drop the replies that it includes, in one transaction in the background; see `flush`.
+        """Commit a round's state and delete the replies that it used, in one background transaction; see `flush`.
 
         The state is that of `prepare`, if that was called for the round. Its tensors may be changed after this returns.
         """

@@ -1,4 +1,4 @@
-"""The gRPC streams of a federation's clients on its server: admission, and the messages that they send.
+"""Serves the clients' gRPC streams on a federation's server: admits clients, and handles their messages.
 
 Everything here runs on the event loop.
 """
@@ -87,7 +87,7 @@ class Servicer:
             await stream.finish(writer)
 
     async def _admit(self, context: Any, stream: ClientStream) -> ClientSession | None:
-        """Return the session of the client that has opened a stream, and connect it; None if the client is rejected."""
+        """Run the handshake with a client that has opened a stream; return its session, or None if it is rejected."""
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         client = self._authenticate(pem, stream)
         if client is None:
@@ -142,7 +142,7 @@ class Servicer:
         return session
 
     def _refuse(self, number: int, name: str, stream: ClientStream, problem: str) -> None:
-        """End the stream of a client that can't take part as it is."""
+        """Reject a client that can't take part: log the problem, and close its stream with a final refusal."""
         if number < len(self._sessions.clients) and (session := self._sessions.clients[number]).stream is None:
             session.name, session.refused = name, problem
             self._sessions.report_problem(session, "was rejected", problem)
@@ -177,16 +177,23 @@ class Servicer:
         return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
 
     def _compare_code(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
-        """Tell both sides if the client trains by another version of the task's code; it may be on purpose."""
+        """Warn if a client's base model is unchecked, or its task code differs from the server's; it may be
+        deliberate.
+        """
         if is_base_unchecked(hello.facts, self._rules.fingerprints):
             self._sessions.report_problem(session, "may have another base model", UNCHECKED_BASE)
         for name in other_code(hello, self._rules.fingerprints):
-            self._sessions.report_problem(session, "trains by other code", f"its `{name}` is not the server's")
-            why = f"`{name}` is another version here than on the server; use the same, unless it differs on purpose"
+            self._sessions.report_problem(session, "trains with different code", f"its `{name}` is not the server's")
+            why = (
+                f"`{name}` differs between this client and the server; use the same version, unless it differs on"
+                " purpose"
+            )
             stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why[:500]))
 
     def _resume(self, session: ClientSession, stream: ClientStream, ready: Ready) -> None:
-        """Settle the request that a client had before it connected, and send its pending one if it lacks that."""
+        """Reconcile a reconnected client: settle or reopen its earlier request, and resend a pending one that it
+        lacks.
+        """
         session.working_on, stream.cached, request = None, set(ready.held), session.request
         if ready.busy is not None and ready.busy == session.last_accepted:
             stream.send(RequestState(id=ready.busy, state="accepted"))
@@ -201,7 +208,7 @@ class Servicer:
         if request is not None and not request.replied and request.id != ready.busy:
             if request.broadcast is None:
                 self._sessions.client_failed(session, "it has lost the request while the server was down")
-            else:  # to a process that will make another reply than the one before, of which a part may have arrived
+            else:  # the new process computes a new reply, so discard any part of the old one
                 self._sessions.partial_path(session.number, request.id).unlink(missing_ok=True)
                 session.working_on = request.id
                 self._sessions.peers.send(request.broadcast, {session.number: stream})
@@ -251,7 +258,7 @@ class Servicer:
         elif not request.replied:
             problem = mismatch(header.tensors, self._rules.limits(request.kind), complete=request.kind == "train")
             if problem is None and (header.round, header.what) != (request.round, request.kind):
-                problem = f"it is of round {header.round + 1}, not {request.round + 1}"
+                problem = f"it is for round {header.round + 1}, not {request.round + 1}"
             if problem is None and header.bytes != byte_ranges(header.tensors)[1]:
                 problem = f"its tensors have {byte_ranges(header.tensors)[1]} bytes, not {header.bytes}"
             if problem is not None:
@@ -262,10 +269,11 @@ class Servicer:
 
 
 def _seconds(text: str) -> float:
+    """Parse the heartbeat interval, in seconds, that a client has sent; raise `MalformedMessage` if it is invalid."""
     try:
         return float(text)
     except ValueError as error:
-        raise MalformedMessage("an interval that is no number") from error
+        raise MalformedMessage("a heartbeat interval that is not a number") from error
 
 
 @asynccontextmanager
@@ -279,7 +287,7 @@ async def grpc_server(
     """Serve clients at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
 
     Args:
-        streams: serves the streams of others than clients, by the name of their method.
+        streams: handlers for the streams of participants other than clients, by method name.
 
     Raises:
         RunError: if the server can't listen at the address.

@@ -1,4 +1,4 @@
-"""The state of each client of a federation on its server: its request, its reply, timeouts and exclusion.
+"""The server's state for each client of a federation: its request, its reply, timeouts and exclusion.
 
 Everything here runs on the event loop.
 """
@@ -29,7 +29,7 @@ from quorate.tasks.data.description import Description
 _REMEMBERED = 64  # settled requests of a client, whose late messages are no violation
 _MISSED, _MISSED_AGAIN = 3, 100  # rounds without a client's reply after which the log says so, first and again
 _TICK = 0.1  # seconds between two checks of the timeouts
-_PAUSE = 1.0  # seconds that such a check is late if this process has not run meanwhile
+_PAUSE = 1.0  # a check that is later by more seconds means that this process was suspended
 
 
 @dataclass
@@ -37,9 +37,9 @@ class PendingRequest:
     """A request to a client, until its reply is accepted or dropped.
 
     Args:
-        since: when it was sent first.
+        since: time at which the request was first sent.
         broadcast: None after a restart of the server, until the program repeats the request.
-        replied: the reply is received completely.
+        replied: whether the reply has been received completely.
     """
 
     id: str
@@ -52,25 +52,26 @@ class PendingRequest:
 
 @dataclass
 class ClientSession:
-    """The server's state of a client, which outlasts its connections.
+    """The server's record of one client, which persists across reconnections.
 
     Args:
         stream: None while the client is disconnected.
         last_seen: when its last message arrived; None before its first connection.
-        interval: seconds between two messages that show that it still runs; None: it sends none.
+        interval: seconds between two heartbeats; None if the client sends none.
         working_on: the id of the request that the client has or is being sent.
-        reply: the one that is being received.
+        reply: the reply that is being received.
         last_accepted: the id of the last request whose reply was accepted.
         settled: ids of requests that are accepted or dropped.
         excluded: the reason why the program has excluded it from the run.
         problem: why its last request failed, or why it has ended; "" after an accepted reply.
-        ended: its task can't succeed; it may be started again.
-        refused: why its recipe or its data don't fit, or that it is revoked; it may be started again with others.
+        ended: whether the client has exited because its task can't succeed; it may be restarted.
+        refused: why the client was rejected (its recipe or data don't match, or it is revoked); it may be restarted
+            with a different recipe or data.
         connections: how often it has connected.
-        rounds: accepted replies to requests to train.
-        missed: rounds one after the other that have ended without its reply, though it was selected.
-        bytes_from_peers: of requests, which other clients have sent to it.
-        storing: held while a complete reply is moved to its place; another process of the client waits for that.
+        rounds: number of accepted training replies.
+        missed: number of consecutive rounds that selected the client, but ended without its reply.
+        bytes_from_peers: request bytes that the client has received from other clients.
+        storing: lock held while a complete reply is moved to its final path; a new process of the client waits for it.
         predecessors: how many clients had its number before.
     """
 
@@ -102,11 +103,11 @@ class ClientSession:
 
     @property
     def registration(self) -> int:
-        """What identifies the client for ever."""
+        """The client's permanent id, which stays unique when client numbers are reused."""
         return registration(self.number, self.predecessors)
 
     def stop_receiving(self) -> None:
-        """Keep the bytes of a partial reply on the disk, so that the client can resume."""
+        """Stop receiving the partial reply, but keep its bytes on disk so that the client can resume the upload."""
         if self.reply is not None:
             self.reply.close()
             self.reply = None
@@ -119,12 +120,12 @@ class SessionRules:
     Args:
         run: the run's id.
         configuration: hashes of the recipe's tables, by key; for clients of version 0.1.
-        limits: tensors that a reply may have, at most, by the kind of request.
-        settings: the recipe's.
-        log: is called with each event, as a line of text.
-        fingerprints: what later clients compare instead, by the names of facts in `Hello`.
-        data: describes the server's test data, for clients to compare theirs; None: they don't.
-        answer: to clients that ask what is settled of the task; None: nobody asks.
+        limits: returns the largest tensors that a reply may contain, given the kind of request.
+        settings: the recipe's [federation] settings.
+        log: callback that receives each event as a line of text.
+        fingerprints: the server's fingerprints, keyed like the facts in `Hello`; compared instead for later clients.
+        data: description of the server's test data, with which clients compare theirs; None disables the comparison.
+        answer: the answer for clients that ask for the settled task settings; None if no client asks.
     """
 
     run: str
@@ -138,7 +139,7 @@ class SessionRules:
 
 
 async def pause(seconds: float) -> float:
-    """Sleep, and return for how many seconds more this process did not run, so that messages of clients waited."""
+    """Sleep, and return the extra seconds for which this process was suspended; 0 if at most `_PAUSE`."""
     before = time.monotonic()
     await asyncio.sleep(seconds)
     late = time.monotonic() - before - seconds
@@ -162,7 +163,7 @@ class ClientSessions:
         self.changed = asyncio.Event()
         self.peers = PeerDirectory(rules.settings.peers, rules.log)
         self.also_refused: Callable[[], Sequence[str]] = tuple
-        """Returns the SHA-256 of further certificates that clients must not serve: others have their numbers."""
+        """Returns the SHA-256 of replaced clients' certificates, which other clients must not serve either."""
 
     def present(self) -> list[int]:
         """Return the clients that can be sent a request."""
@@ -173,7 +174,7 @@ class ClientSessions:
         ]
 
     def gone(self) -> list[int]:
-        """Return the clients that nobody needs to wait for."""
+        """Return the clients not to wait for: those that are excluded, ended, refused, or disconnected for too long."""
         now, settings = time.monotonic(), self._rules.settings
 
         def is_gone(session: ClientSession) -> bool:
@@ -189,7 +190,9 @@ class ClientSessions:
         return any(client.request is not None and not client.request.replied for client in self.clients)
 
     def available(self, clients: Sequence[int], broadcast: Broadcast) -> list[int]:
-        """Return the clients without a pending request, or with this very one since before a restart of the server."""
+        """Return the clients that have no pending request, or still owe a reply to this same one after a server
+        restart.
+        """
         requests, id = {client: self.clients[client].request for client in clients}, broadcast.header.id
         for request in requests.values():
             if request is not None and request.id == id:
@@ -212,12 +215,12 @@ class ClientSessions:
         self.send_requests([client], broadcast)
 
     def send_requests(self, clients: Sequence[int], broadcast: Broadcast) -> None:
-        """Send clients a request, when they are connected; after a restart of the server, perhaps again."""
+        """Make a request the clients' pending one, and send it to those that are connected and don't have it yet."""
         streams = {client: self._to_send(client, broadcast) for client in clients}
         self.peers.send(broadcast, {client: stream for client, stream in streams.items() if stream is not None})
 
     def _to_send(self, client: int, broadcast: Broadcast) -> ClientStream | None:
-        """Make a request a client's pending one, and return the stream on which to send it now, if there is one."""
+        """Set a client's pending request, and return its stream if the request should be sent now, else None."""
         session, header = self.clients[client], broadcast.header
         if session.request is None:
             for failure in [each for each in self.replies if isinstance(each, ClientFailure)]:
@@ -234,7 +237,7 @@ class ClientSessions:
         """Drop a client's pending request, and its reply, if there is one.
 
         Args:
-            round: only if it is of this round.
+            round: if given, the request is dropped only if it belongs to this round.
         """
         session, request = self.clients[client], self.clients[client].request
         if request is None or round not in (None, request.round):
@@ -257,15 +260,15 @@ class ClientSessions:
         self._settle(session, RequestState(id=reply.id, state="accepted"))
 
     def missed_round(self, client: int, round: int) -> None:
-        """Count a round that has ended without a client's reply, and log it if that happens again and again."""
+        """Count a round that has ended without a client's reply, and log a warning after repeated misses."""
         session = self.clients[client]
         session.missed += 1
         if session.missed == _MISSED or session.missed % _MISSED_AGAIN == 0:
             self._rules.log(
                 Problem(
-                    f"client {client} `{session.name}` was too late in {session.missed} rounds one after the other, the"
-                    f" last one being {round + 1}: none of its updates was used; raise `deadline`, or set"
-                    ' `late = "buffer"`, in [program]'
+                    f"client {client} `{session.name}` was too late in {session.missed} consecutive rounds, most"
+                    f" recently round {round + 1}: none of its updates was used; raise `deadline`, or set `late ="
+                    ' "buffer"`, in [program]'
                 )
             )
 
@@ -273,8 +276,8 @@ class ClientSessions:
         """Inform a client that its reply was refused.
 
         Args:
-            violation: the reply can't have come from a client that works correctly.
-            final: the client is excluded from the run.
+            violation: whether the reply counts as a protocol violation, since no correct client could have sent it.
+            final: whether to exclude the client from the run.
         """
         session = self.clients[reply.client]
         if session.registration != reply.registration:
@@ -286,7 +289,7 @@ class ClientSessions:
             self.record_violation(session, f"a reply that can't be used: {why}", close=False, recorded=True)
 
     def exclude(self, session: ClientSession, why: str) -> None:
-        """Exclude a client from the run; the program gets no reply to a request that it may have."""
+        """Exclude a client from the run; its pending request, if any, is reported to the program as failed."""
         if session.request is not None:
             self.replies.append(ClientFailure(session.number, session.request.round, why, malicious=True))
             self.drop_request(session.number, why)
@@ -297,6 +300,7 @@ class ClientSessions:
             session.stream.close(Refusal(why=text[:500], final=True))
 
     def _settle(self, session: ClientSession, state: RequestState) -> None:
+        """Close a client's request as accepted or dropped, and send the client that state."""
         if session.request is not None and session.request.id == state.id:
             session.request = None
             if session.reply is not None:
@@ -311,8 +315,8 @@ class ClientSessions:
         self.changed.set()
 
     def replace(self, client: int, predecessors: int) -> None:
-        """Give a client's number to another one, which begins without a state in the run."""
-        before, why = self.clients[client], "another client has its place"
+        """Reassign a client number to a new client, which starts with a fresh session."""
+        before, why = self.clients[client], "another client has taken its place"
         self.client_failed(before, why)
         self.drop_request(client, why)
         self.clients[client] = ClientSession(client, time.monotonic(), predecessors)
@@ -324,13 +328,13 @@ class ClientSessions:
     def client_failed(
         self, session: ClientSession, why: str, violation: bool = False, sent_nothing: bool = False
     ) -> None:
-        """Stop waiting for a client's reply; see `ClientFailure`."""
+        """Drop a client's unanswered request, and queue a `ClientFailure` for the program."""
         if session.request is not None and not session.request.replied:
             self.replies.append(ClientFailure(session.number, session.request.round, why, violation, sent_nothing))
             self.drop_request(session.number, why)
 
     def report_problem(self, session: ClientSession, what: str, why: str) -> None:
-        """Note why a client can't reply, and log it unless it is the last reason again."""
+        """Record why a client can't reply, and log the reason unless it repeats the previous one."""
         why = "".join(sign if sign.isprintable() else " " for sign in why[:500])
         if why != session.problem:
             self._rules.log(Problem(f"client {session.number} `{session.name}` {what}: {why}"))
@@ -340,9 +344,9 @@ class ClientSessions:
         """Count an invalid message of a client, and exclude the client after too many.
 
         Args:
-            what: has been sent, a noun phrase.
-            close: end the stream.
-            recorded: the program has refused the reply, and recorded the reason.
+            what: noun phrase that describes what the client has sent.
+            close: whether to close the client's stream.
+            recorded: whether the program has already refused the reply and recorded the reason.
         """
         session.violations += 1
         final = session.violations >= self._rules.settings.max_protocol_violations
@@ -363,7 +367,7 @@ class ClientSessions:
         return violations
 
     async def enforce_timeouts(self) -> None:
-        """Give up clients that are disconnected, stall or take too long; runs until it is cancelled."""
+        """Fail the requests of clients that are disconnected, stalled or too slow; runs until it is cancelled."""
         while True:
             if stopped := await pause(_TICK):
                 for session in self.clients:
@@ -391,7 +395,7 @@ class ClientSessions:
                 self.client_failed(session, f"it has not replied within {settings.answer:g} seconds")
 
     def _is_silent(self, session: ClientSession, now: float) -> bool:
-        """End the stream of a client that does not show any more that it runs: it is frozen, or its machine asleep."""
+        """Close the stream of a client whose heartbeats have stopped, and return whether it was closed."""
         if session.stream is None or session.interval is None or session.last_seen is None:
             return False
         most = 2 * max(session.interval, self._rules.settings.keepalive)
@@ -448,6 +452,7 @@ class ClientSessions:
         return session.excluded is not None or session.violations >= self.max_violations
 
     def _state(self, session: ClientSession) -> str:
+        """Return the label of a client's state for `ClientStatus`, such as "waiting" or "away"."""
         if self.is_excluded(session):
             return "shut out"
         if session.stream is None and (session.refused or session.ended):

@@ -1,4 +1,4 @@
-"""What the servers of federations have in common: rounds, clock and notes that survive a crash."""
+"""The base class of federation servers: rounds, clock and notes that survive a crash."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.federated.round_log import RoundLog
 
 
 class StoredRounds:
-    """The methods of `Server` that need no client; the arguments are those of `FederationServer`."""
+    """Implements the `Server` methods that involve no client; the arguments are those of `FederationServer`."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class StoredRounds:
         self._round_log.left_out(reply.client, why)
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
-        """Forget what a round needed, and return further facts to store with it."""
+        """Release the round's temporary state, and return extra facts to store with its commit."""
         raise NotImplementedError
 
     def commit(
@@ -97,7 +97,7 @@ class StoredRounds:
         """Write the records of a round whose result is on the disk, and commit it.
 
         Args:
-            more: further facts to store with it.
+            more: extra facts to store with the commit.
         """
         clock, round, state, records = self.now(), result.round, result.state, result.records
         self._trace.end(self.size, clock)

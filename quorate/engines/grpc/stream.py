@@ -22,11 +22,11 @@ class StreamClosed(Exception):
 
 
 class ClientStream:
-    """The messages that are being sent to a client.
+    """The server's end of one client's stream: queues outgoing messages and chunks, and reads incoming messages.
 
     Args:
-        context: gRPC's, of the stream.
-        on_sent: is called with the bytes of each chunk that is sent.
+        context: the stream's gRPC context.
+        on_sent: callback that receives the size in bytes of each chunk that is sent.
     """
 
     def __init__(self, context: Any, on_sent: Callable[[int], None]) -> None:
@@ -58,10 +58,10 @@ class ClientStream:
         return broadcast.numbers.keys() & {*self.cached, *self._chunks}
 
     def send_request(self, broadcast: Broadcast, chunks: Iterable[str] | None = None) -> None:
-        """Send a request and those of its chunks that the client lacks, instead of the rest of an earlier one's.
+        """Queue a request and the chunks that the client lacks, replacing any unsent chunks of an earlier request.
 
         Args:
-            chunks: the SHA-256 of those to send now, if the client gets others elsewhere.
+            chunks: SHA-256 of the chunks to send now, if the client gets the rest from peers; None sends all it lacks.
         """
         self.cached &= broadcast.numbers.keys()
         self._broadcast = broadcast
@@ -69,32 +69,34 @@ class ClientStream:
         self.send(broadcast.header)
 
     def send_chunks(self, id: str, numbers: Sequence[int]) -> None:
-        """Send further chunks of the current request, by their numbers, unless the client has or is being sent them.
+        """Queue more chunks of the current request, by index, unless the client has them or they are already queued.
 
         Raises:
-            MalformedMessage: if the request does not have so many.
+            MalformedMessage: if an index is out of range.
         """
         queued = set(self._chunks)
         self._chunks.extend(each for each in self._numbered(id, numbers) if each not in queued)
         self._wake.set()
 
     def chunks_received(self, id: str, numbers: Sequence[int]) -> int:
-        """Note chunks of the current request that the client has from elsewhere, and return their bytes.
+        """Mark chunks of the current request as received from peers, and return the total bytes of the new ones.
 
         Raises:
-            MalformedMessage: if the request does not have so many.
+            MalformedMessage: if an index is out of range.
         """
         received = self._numbered(id, numbers)
         self.cached |= received.keys()
         return sum(received.values())
 
     def _numbered(self, id: str, numbers: Sequence[int]) -> dict[str, int]:
-        """Return bytes by SHA-256 of chunks that the client lacks; none if another request has followed."""
+        """Return the sizes, by SHA-256, of the indexed chunks that the client lacks; {} if `id` is not the current
+        request.
+        """
         if self._broadcast is None or self._broadcast.header.id != id:
             return {}
         header = self._broadcast.header
         if any(number >= len(header.chunks) for number in numbers):
-            raise MalformedMessage("numbers of chunks that the request does not have")
+            raise MalformedMessage("chunk numbers that are out of range for the request")
         sizes = {header.chunks[each]: min(header.chunk, header.bytes - each * header.chunk) for each in numbers}
         return {sha256: size for sha256, size in sizes.items() if sha256 not in self.cached}
 
@@ -105,7 +107,7 @@ class ClientStream:
             self._chunks.clear()
 
     def close(self, refusal: Refusal) -> None:
-        """End the stream with this as its last message."""
+        """Close the stream, with `refusal` as its last message."""
         if not self._closed.done():
             self._closed.set_result(refusal)
 
@@ -119,7 +121,7 @@ class ClientStream:
         return None if data is grpc.aio.EOF else data
 
     async def expect(self, kind: type[MessageHeader], seconds: float) -> MessageHeader | None:
-        """Return the next message, which must be of a kind; None if the stream ends or none arrives in time."""
+        """Return the next message, which must be of type `kind`; None if the stream ends or the wait times out."""
         try:
             async with asyncio.timeout(seconds):
                 data = await self.receive()
@@ -128,6 +130,7 @@ class ClientStream:
         return None if data is None else unframe(data, (kind,))[0]
 
     async def _unless_closed(self, awaitable: Awaitable[T]) -> T:
+        """Await a read; raise `StreamClosed` if the server closes the stream first."""
         reading: asyncio.Future[Any] = asyncio.ensure_future(awaitable)
         try:
             await asyncio.wait([reading, self._closed], return_when=asyncio.FIRST_COMPLETED)
@@ -141,7 +144,7 @@ class ClientStream:
         return result
 
     async def write(self) -> None:
-        """Write what is to be sent until the stream is closed."""
+        """Write queued messages, then queued chunks, to the stream until it is closed."""
         with suppress(asyncio.CancelledError, grpc.RpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
             while not (self._finished or self._closed.done()):
                 if self._messages:
@@ -157,17 +160,18 @@ class ClientStream:
                     await self._wake.wait()
 
     def _chunk(self, broadcast: Broadcast, sha256: str) -> bytes:
+        """Return one chunk of a broadcast as a framed message, and report its size to `on_sent`."""
         content = broadcast.blob.chunk_at(broadcast.numbers[sha256])
         self._on_sent(sum(len(piece) for piece in content))
         return frame(Chunk(sha256=sha256), *content)
 
     async def finish(self, writer: asyncio.Task[None]) -> None:
-        """Send the remaining messages, and last the reason if the server closes the stream.
+        """Stop the writer and send the remaining messages, followed by the refusal if the server has closed the stream.
 
-        A write in progress is completed: gRPC would go on with it after a cancellation, and refuse the next one.
+        A write in progress is completed first: gRPC would continue it after a cancellation, and refuse the next write.
 
         Args:
-            writer: the task of `write`.
+            writer: the task that runs `write`.
         """
         self._finished = True
         self._wake.set()

@@ -1,1 +1,1 @@
-"""Runs on other machines, which this one starts by ssh."""
+"""Starts runs on other machines over ssh."""

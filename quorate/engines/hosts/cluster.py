@@ -1,4 +1,4 @@
-"""Other machines, reached by the user's own ssh: which of them can meet, and one rank of a run on each."""
+"""Connects to machines with the user's own ssh, checks that they reach each other, and runs one rank on each."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ HERE = ("localhost", "127.0.0.1")
 _NAME = re.compile(r"[A-Za-z0-9_][\w.@:\[\]-]*")  # never an option of ssh
 _CONNECTS = 5  # seconds to connect by ssh
 _STARTS = 30.0  # seconds in which Python starts on a slow machine
-_CLOSES = 5.0  # seconds in which a machine goes; a run that is still stopping there does not need the connection
+_CLOSES = 5.0  # seconds for the remote process to exit; a run that is still stopping does not need the connection
 _ALIVE = 30  # seconds between two of ssh's tests of a connection, of which three may fail
-_ANSWERS = 10.0  # seconds in which it has tried all others
-_CLOCKS = 5.0  # seconds by which clocks may differ unmentioned
+_ANSWERS = 10.0  # seconds for a machine to test its connections to all others
+_CLOCKS = 5.0  # seconds by which clocks may differ without a log line
 _SIZE = 1 << 44  # bytes of a file
 _BEGINS = "quorate begins"  # on standard error, after what the login shell has printed
 
@@ -51,7 +51,7 @@ def login_command(python: str) -> str:
 
 
 def _parse_line(line: bytes) -> dict[str, Any] | None:
-    """Return the JSON object at the end of a line; None if the line is only what a login script has printed."""
+    """Return the JSON object at the end of a line; None if the line has only output of a login script."""
     for start in re.finditer(rb'\{"', line):
         with suppress(ValueError):
             return dict(json.loads(line[start.start() :]))
@@ -59,10 +59,10 @@ def _parse_line(line: bytes) -> dict[str, Any] | None:
 
 
 class Host:
-    """Another machine, or this one, as `quorate.engines.hosts.remote` on it.
+    """A connection to the `quorate.engines.hosts.remote` process on one machine, which may be this machine.
 
     Args:
-        name: as ssh knows it.
+        name: the machine's name for ssh.
     """
 
     def __init__(self, name: str) -> None:
@@ -90,7 +90,7 @@ class Host:
         self.facts: dict[str, Any] = {}
 
     def _read(self) -> None:
-        """Queue the lines that arrive, and write the files of a run."""
+        """Read the remote process's output: queue its JSON messages, and write the files that it sends to disk."""
         output = self._process.stdout
         assert output is not None
         greeted = False
@@ -109,10 +109,10 @@ class Host:
             self._lines.put(None)
 
     def _write(self, folder: Path, name: str, size: int) -> None:
-        """Receive a file, which is then complete and on the disk, or as it was before."""
+        """Receive a file, verify its SHA-256, and move it into `folder` atomically."""
         path, source, digest = (folder / name).resolve(), self._process.stdout, hashlib.sha256()
         if not path.is_relative_to(folder.resolve()) or not 0 <= size < _SIZE:
-            raise ValueError(f"`{name}` is no file of a run")
+            raise ValueError(f"`{name}` is not a valid file of a run")
         path.parent.mkdir(parents=True, exist_ok=True)
         assert source is not None
         partial = path.with_name(f".{path.name}.part")
@@ -125,7 +125,7 @@ class Host:
                 file.flush()
                 os.fsync(file.fileno())
             if source.read(digest.digest_size) != digest.digest():
-                raise ValueError(f"`{name}` has arrived incomplete or changed")
+                raise ValueError(f"`{name}` has arrived incomplete or corrupted")
             partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
@@ -137,14 +137,14 @@ class Host:
             self._errors = [] if text.endswith(_BEGINS) else [*self._errors[-20:], text]
 
     def ask(self, **request: Any) -> None:
-        """Send a request."""
+        """Send the remote process a request as one line of JSON, without waiting for a reply."""
         assert self._process.stdin is not None
         with suppress(OSError):  # the lost connection shows where an answer is awaited
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
             self._process.stdin.flush()
 
     def answer(self, timeout: float | None) -> dict[str, Any]:
-        """Return the next line.
+        """Return the next JSON message from the remote process.
 
         Raises:
             RunError: if the machine can't be reached, or does not answer in time.
@@ -160,30 +160,34 @@ class Host:
 
     @property
     def _hint(self) -> str:
-        return f"`ssh {self.name}` has to work without a password; `ssh-copy-id {self.name}` sees to that"
+        """The hint on passwordless ssh that is shown with connection errors."""
+        return f"`ssh {self.name}` has to work without a password; `ssh-copy-id {self.name}` sets that up"
 
     def _lost(self) -> RunError:
+        """Build the error for a lost connection from the remote process's last line on standard error."""
         self._readers[1].join(1.0)
         said = next((line for line in reversed(self._errors) if line.strip()), "the connection is lost")
         if "No module named" in said:
             return RunError(
                 f"`{self.name}` has no Quorate {VERSION}: {said}",
-                f"install it there, at best at the same path: {sys.prefix}",
+                f"install it there, ideally at the same path: {sys.prefix}",
             )
         return RunError(f"`{self.name}` can't be used: {said[:300]}", self._hint)
 
     def request(self, reply: Sequence[str], timeout: float | None, **request: Any) -> dict[str, Any]:
-        """Send a request, and return the next line that has one of the keys `reply`; raises what `answer` does."""
+        """Send a request, and return the next message that has one of the keys in `reply`; raises like
+        `read_message`.
+        """
         self.ask(**request)
         while not (found := self.answer(timeout)).keys() & reply:
             pass
         return found
 
     def open_run(self, name: str) -> dict[str, Any]:
-        """Have the machine work on the run of a name, and return what it has of it.
+        """Select the named run on the machine, and return a description of what is stored there for it.
 
         Raises:
-            RunError: if it can't keep runs.
+            RunError: if the machine can't store runs.
         """
         found = self.request(("folder", "problem"), _STARTS, open=name)
         if "problem" in found:
@@ -194,16 +198,16 @@ class Host:
         return found
 
     def fetch(self, folder: Path, pattern: str = "**/*") -> None:
-        """Copy the files of the run's folder that match a pattern from there."""
+        """Copy the files that match `pattern` from the remote run folder into `folder`."""
         self._into = folder
         self.request(("sent",), None, send=pattern)
 
     def remove_run(self, copied: Sequence[str]) -> list[str]:
-        """Remove a finished run there; see `quorate.engines.hosts.kept_run.KeptRun.remove`."""
+        """Delete a finished run on the machine; see `quorate.engines.hosts.kept_run.KeptRun.remove`."""
         return list(self.request(("kept",), _STARTS, remove=copied)["kept"])
 
     def close(self) -> None:
-        """Let the machine stop what it does, and go."""
+        """Close the connection, which makes the remote process stop its run and exit."""
         assert self._process.stdin is not None
         with suppress(OSError):
             self._process.stdin.close()
@@ -221,11 +225,11 @@ class Host:
 
 @contextmanager
 def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
-    """Connect to machines, compare their versions and clocks, and see whether all of them can meet.
+    """Connect to machines, compare their versions and clocks, and check that they can reach each other.
 
     Yields:
-        The machines in the order of ranks; the first one meets all others. `facts["address"]` and
-        `facts["interface"]` are those by which the others reach each.
+        The machines in rank order; the first can reach all others. `facts["address"]` and `facts["interface"]` are the
+        address and interface at which the others reach each machine.
 
     Raises:
         RecipeError: for a name that ssh could not take.
@@ -233,7 +237,7 @@ def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
     """
     for name in names:
         if not _NAME.fullmatch(name):
-            raise RecipeError(f"`{name}` is no name of a machine", "--hosts office1,user@office2")
+            raise RecipeError(f"`{name}` is not a valid machine name", "--hosts office1,user@office2")
     if len(set(names)) < len(names) or len(names) < 2:
         raise RecipeError(f"--hosts takes two machines or more, each once; got {', '.join(names)}", "--hosts one,two")
     hosts: list[Host] = []
@@ -256,7 +260,7 @@ def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
 
 
 def _compare(hosts: Sequence[Host], log: Log) -> None:
-    """Refuse other versions of Quorate, and log what else differs."""
+    """Raise if a machine has a different Quorate version; log differences in torch versions and clocks."""
     for host in hosts:
         found = host.facts["versions"]
         if found["quorate"] != VERSION:
@@ -270,17 +274,18 @@ def _compare(hosts: Sequence[Host], log: Log) -> None:
     clocks = [host.facts["ahead"] for host in hosts]
     if max(clocks) - min(clocks) > _CLOCKS:
         text = ", ".join(f"{host.name} {host.facts['ahead']:+.0f} s" for host in hosts)
-        log(f"the clocks differ, so that times in logs do, too: {text}")
+        log(f"the clocks differ, so timestamps in the logs will too: {text}")
 
 
 def _met(hosts: list[Host]) -> list[Host]:
-    """Let all machines try all addresses of the others, and choose those by which they meet.
+    """Test the connections between all machines, and choose for each the address that most others can reach.
 
     Returns:
-        The machines, first one that meets all others. `facts["unreachable"]` has those that a machine can't meet.
+        The machines, starting with one that can connect to all others. `facts["unreachable"]` lists the machines that
+        each one has no direct connection with.
 
     Raises:
-        RunError: naming the pairs that can't, if no machine meets all others.
+        RunError: if no machine can connect to all others; it names the pairs that fail.
     """
     places = {
         f"{host.name} {interface}": (host, interface, address)
@@ -298,6 +303,7 @@ def _met(hosts: list[Host]) -> list[Host]:
         others = [other for other in hosts if other is not host]
 
         def missed(key: str, others: Sequence[Host] = others) -> list[Host]:
+            """Return the other hosts that could not connect to the address with this key."""
             return [other for other in others if errors[other.name][key] is not None]
 
         own = [key for key, (of, _, _) in places.items() if of is host]
@@ -321,7 +327,7 @@ def _met(hosts: list[Host]) -> list[Host]:
 
 
 def _make_detours(hosts: Sequence[Host], log: Log) -> None:
-    """Have the first machine forward the connections of those that can't meet."""
+    """Start relays, so that machines which can't connect directly communicate through the first machine."""
     first, token = hosts[0], token_hex(16)
     concerned = [host for host in hosts if host.facts["unreachable"]]
     addresses, third = [host.facts["address"] for host in hosts], None
@@ -351,17 +357,17 @@ def run(
     """Run a recipe with one rank on each machine, and copy the run's folder from the first one.
 
     Args:
-        hosts: after `Host.open_run`; otherwise the run gets a new name there.
-        recipe: its `name`, its text as `recipe`, the `folder` of the files that it names, which must be at the same
-            path on all machines, and `data`, the folder of data sets on each; None: as its environment says. Without a
-            text, the run that the machines keep is resumed.
-        out: the run's folder here, also of a run that has failed or was stopped.
-        steps: is called with the number of steps done.
-        log: is called with what the first worker has printed, unless the run has failed.
+        hosts: the connected machines; those on which `Host.open_run` was not called get a new run name.
+        recipe: a mapping with the recipe's `name`, its text as `recipe`, the `folder` of the files that it names, which
+            must be at the same path on all machines, and `data`, the folder of data sets on each machine (None: taken
+            from its environment). Without a text, the run stored on the machines is resumed.
+        out: the local run folder, which is also filled if the run fails or is stopped.
+        steps: callback that receives the number of completed steps.
+        log: callback for each line that the first worker has printed, unless the run has failed.
 
     Raises:
         KeyboardInterrupt: after a signal here or to a worker, once the workers have ended.
-        RunError: with what the machines print if the run fails.
+        RunError: if the run fails; it contains the machines' last output.
     """
     name = f"run-{token_hex(4)}"
     for host in hosts:
@@ -410,15 +416,16 @@ def _is_stopped(status: int) -> bool:
 def _until_ended(
     hosts: Sequence[Host], steps: Callable[[int], None]
 ) -> tuple[dict[str, tuple[int, list[str]]], BaseException | None]:
-    """Wait for the ends of all ranks; a signal stops them.
+    """Wait for all ranks to exit; a signal to this process asks them to stop.
 
     Returns:
-        Their exit statuses, with what they have printed, and the exception of a signal to this process.
+        Each host's exit status and output lines, and the exception raised by a signal to this process, if any.
     """
     said = {host.name: list[str]() for host in hosts}
     ended = dict[str, int]()
 
     def follow(host: Host) -> None:
+        """Collect one host's log lines and progress until its rank exits."""
         try:
             while host.name not in ended:
                 line = host.answer(None)

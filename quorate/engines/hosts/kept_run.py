@@ -1,4 +1,4 @@
-"""What a machine keeps of a run that another one has started by ssh, until that one has copied the result."""
+"""The files that a machine keeps of a run started over ssh, until the launching machine has copied the result."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 from quorate.core import locks
 
 NAME = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
-"""Of a kept run."""
+"""The pattern of a valid name for a kept run."""
 
 
 def kept_runs_folder() -> Path:
@@ -26,21 +26,22 @@ class KeptRun:
     """The folder of one run on this machine; machines with a common home folder share it.
 
     Raises:
-        ValueError: if the name is not that of a run.
+        ValueError: if `name` is not a valid run name.
     """
 
     def __init__(self, name: str) -> None:
         if not NAME.fullmatch(name):
-            raise ValueError(f"`{name}` is no name of a run")
+            raise ValueError(f"`{name}` is not a valid run name")
         self.folder = kept_runs_folder() / name
         self.run = self.folder / "run"
         """The run's folder, as `quorate.runs.run_folder` describes it."""
 
     def describe(self) -> dict[str, Any]:
-        """Return what this machine has; see `open` in `quorate.engines.hosts.remote`.
+        """Return the run's folder and state, and the names of all kept runs; see `open` in
+        `quorate.engines.hosts.remote`.
 
         Raises:
-            OSError: if it can't keep runs.
+            OSError: if this machine can't store runs.
         """
         root = self.folder.parent
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -57,15 +58,16 @@ class KeptRun:
         }
 
     def hold(self, rank: int) -> AbstractContextManager[None]:
-        """Return the lock that shows that a worker is running."""
+        """Return the file lock that is held while the worker of a rank is running."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return locks.locked(self.folder / f"worker-{rank}")
 
     def note_worker(self, rank: int, worker: str) -> None:
-        """Write down which process a rank is, for whoever finds its lock held."""
+        """Write a description of a rank's process into its lock file, for anyone who finds the lock held."""
         (self.folder / f"worker-{rank}").write_text(worker)
 
     def _running(self) -> list[str]:
+        """Return the descriptions of the workers whose locks are currently held."""
         found = []
         for path in sorted(self.folder.glob("worker-*")):
             try:
@@ -84,7 +86,7 @@ class KeptRun:
                 shutil.rmtree(self.folder, ignore_errors=True)
 
     def remove(self, copied: Collection[str]) -> list[str]:
-        """Remove a finished run, but for parts of the model that are nowhere else, whose paths are returned.
+        """Delete a finished run; if some model files were not copied, delete only checkpoints and return those paths.
 
         Args:
             copied: names of the files of which the other machine has a copy.

@@ -1,9 +1,9 @@
-"""TCP connections between two machines that can't meet, through a third one that both reach.
+"""Relays TCP connections between two machines that can't connect directly, through a third that both reach.
 
 Each machine of such a run has a relay. Its first line on a connection says what to do with the rest:
 
 Keys:
-    token: of the run; without it, the connection is closed.
+    token: the run's secret token; without it, the connection is closed.
     to: forward the bytes to this address, [IP, port], of a machine of the run.
     open: listen on a port of this machine only, and forward each connection to that address through the third machine's
         relay; the answer is the port.
@@ -19,8 +19,11 @@ from contextlib import suppress
 from hmac import compare_digest
 
 VARIABLE = "QUORATE_DETOURS"
-"""In the environment of a worker that can't meet all others: JSON with the address of its `own` machine, those of
-`unreachable` ones, the port of its machine's `relay`, and the `token`."""
+"""The environment variable that configures relays for a worker that can't reach all other machines.
+
+It holds JSON with the address of the worker's `own` machine, the addresses of `unreachable` machines, the port of its
+machine's `relay`, and the `token`.
+"""
 _TIMEOUT = 5.0  # seconds to connect
 _LINE, _PART = 4096, 1 << 20  # bytes
 
@@ -31,9 +34,9 @@ class Relay:
     """Forwards connections of one run until it is closed.
 
     Args:
-        listening: accepts connections of other machines, and of this one.
+        listening: socket that accepts connections from other machines and from this one.
         machines: IP addresses to which connections may lead.
-        third: the relay of the machine that all reach; None on that one.
+        third: address of the relay on the machine that all others reach; None on that machine.
     """
 
     def __init__(
@@ -44,11 +47,14 @@ class Relay:
         self._serve(listening, self._answer)
 
     def _serve(self, listening: socket.socket, answer: Callable[[socket.socket], None]) -> None:
+        """Accept connections on a socket in a background thread, and pass each to `answer`."""
         self._sockets.append(listening)
         threading.Thread(target=_accept, args=(listening, answer), daemon=True).start()
 
     def _answer(self, connection: socket.socket) -> None:
-        """Do what the first line of a connection says."""
+        """Check the token in a connection's first line, then forward the connection or open a local port, as
+        requested.
+        """
         connection.settimeout(_TIMEOUT)
         asked = json.loads(_line(connection))
         if not compare_digest(str(asked["token"]), self._token):
@@ -64,6 +70,7 @@ class Relay:
         connection.sendall(b"%d\n" % local.getsockname()[1])
 
     def _through_third(self, connection: socket.socket, to: Address) -> None:
+        """Forward a connection to an address through the third machine's relay, or directly on that machine."""
         if self._third is None:
             _join(connection, socket.create_connection(to, _TIMEOUT))
             return
@@ -80,13 +87,15 @@ class Relay:
 
 
 def opened(relay: Address, token: str, to: Address) -> int:
-    """Return the port of this machine at which its relay forwards connections to an address."""
+    """Ask this machine's relay to forward a local port to the address `to`, and return that port."""
     with socket.create_connection(relay, _TIMEOUT) as connection:
         connection.sendall(json.dumps({"token": token, "open": to}).encode() + b"\n")
         return int(_line(connection))
 
 
 def _accept(listening: socket.socket, answer: Callable[[socket.socket], None]) -> None:
+    """Accept connections until the socket is closed, and handle each with `answer` in its own thread."""
+
     def run(connection: socket.socket) -> None:
         with connection, suppress(OSError, ValueError, KeyError, TypeError):
             answer(connection)
@@ -97,7 +106,7 @@ def _accept(listening: socket.socket, answer: Callable[[socket.socket], None]) -
 
 
 def _line(connection: socket.socket) -> bytes:
-    """Receive a line, and nothing of what follows it."""
+    """Receive one line, without consuming any bytes after it."""
     line = b""
     while not line.endswith(b"\n") and len(line) < _LINE and (part := connection.recv(1)):
         line += part
@@ -117,6 +126,7 @@ def _join(one: socket.socket, other: socket.socket) -> None:
 
 
 def _forward(source: socket.socket, to: socket.socket) -> None:
+    """Copy bytes from `source` to `to` until the source ends, then shut down writing on `to`."""
     with suppress(OSError):
         while part := source.recv(_PART):
             to.sendall(part)

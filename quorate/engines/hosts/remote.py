@@ -1,15 +1,17 @@
-"""One machine of a run that another one starts: `python -m quorate.engines.hosts.remote`, by ssh.
+"""The process that runs on each machine of a run launched over ssh: `python -m quorate.engines.hosts.remote`.
 
-Both write lines of JSON, this one to standard output. When standard input ends, because the other machine or the
-connection is gone, the run writes a checkpoint and stops. Its folder stays; see `quorate.engines.hosts.kept_run`.
+It exchanges lines of JSON with the launching machine over standard input and output. When standard input ends, because
+the launching machine or the connection is gone, the run writes a checkpoint and stops. Its folder stays; see
+`quorate.engines.hosts.kept_run`.
 
 Keys:
-    name, versions, seconds, addresses, port, token: the first line: this machine, its clock, its IPv4 address on each
-        network interface, where it listens, and what it sends to those who connect.
-    peers: a request to connect to others, each with its IP, port and token; `errors` is the reply, null where it
-        succeeded.
-    relay: a request to forward connections of machines that can't meet, with `token`, `machines` and `third`, as
-        `quorate.engines.hosts.relay` describes them; the reply has the port.
+    name, versions, seconds, addresses, port, token: the first line: this machine's name, versions and clock, its IPv4
+        address on each network interface, the port on which it listens, and the token that it sends to connecting
+        peers.
+    peers: a request to test connections to other machines, each with its IP, port and token; `errors` is the reply,
+        null where it succeeded.
+    relay: a request to forward connections between machines that can't connect directly, with `token`, `machines` and
+        `third`, as `quorate.engines.hosts.relay` describes them; the reply has the port.
     open: a request to work on the run of this name. The reply has its `folder` here, the names of all kept `runs`,
         whether it is `finished`, and its workers that are still `running`; or the `problem`.
     start: a request to run a recipe as one rank: `name`, `recipe`, the `folder` of the files that it names, `data` and
@@ -51,7 +53,7 @@ _POLL = 0.5  # seconds between two looks at the steps done
 
 
 class Machine:
-    """This machine's part of a run."""
+    """Serves the launching machine's requests, and supervises this machine's worker process."""
 
     def __init__(self) -> None:
         self._writing = threading.Lock()
@@ -102,16 +104,18 @@ class Machine:
                     self._kept.remove_if_empty()
 
     def on_signal(self, number: int, _: object) -> None:
-        """Stop the run, whose folder the other machine may then fetch; without a run, end."""
+        """Handle a signal: stop the run, whose folder can still be fetched; exit if no run is active."""
         if self._waiting is None or not self._waiting.is_alive():
             sys.exit(128 + number)
         self._ask_to_stop()
 
     def _say(self, **line: Any) -> None:
+        """Write one line of JSON to standard output, for the launching machine."""
         with self._writing:
             _write(json.dumps(line).encode() + b"\n")
 
     def _open(self, name: str) -> None:
+        """Select the named run, and reply with its description, or with the problem."""
         try:
             self._kept = KeptRun(name)
             self._say(**self._kept.describe())
@@ -126,7 +130,7 @@ class Machine:
         return int(listening.getsockname()[1])
 
     def _start(self, asked: dict[str, Any], kept: KeptRun) -> None:
-        """Start the worker; threads pass on what it prints, and how it ends."""
+        """Start the worker process, and threads that forward its output, progress and exit status."""
         command = [sys.executable, "-m", "quorate", "hosted", str(kept.run)]
         command += ["--data", asked["data"]] if asked["data"] else []
         rank, held = int(asked["environment"]["RANK"]), ExitStack()
@@ -156,6 +160,7 @@ class Machine:
         threading.Thread(target=self._count, args=(run, kept.run), daemon=True).start()
 
     def _watch(self, run: subprocess.Popen[str], waiting: threading.Thread) -> None:
+        """Forward the worker's standard error line by line, and then its exit status."""
         assert run.stderr is not None
         for line in run.stderr:
             self._say(log=line.rstrip("\n"))
@@ -163,7 +168,7 @@ class Machine:
         self._say(status=run.returncode)
 
     def _count(self, run: subprocess.Popen[str], folder: Path) -> None:
-        """Pass on the steps done, which grow in the run's folder."""
+        """Poll the run's `metrics.jsonl`, and report the latest step whenever it changes."""
         path, last = folder / "metrics.jsonl", 0
         while run.poll() is None:
             time.sleep(_POLL)
@@ -176,6 +181,7 @@ class Machine:
                     self._say(steps=step)
 
     def _send(self, folder: Path, pattern: str) -> None:
+        """Send the files in `folder` that match `pattern`, each with its size and SHA-256."""
         files = [each for each in folder.glob(pattern) if each.is_file() and not each.is_symlink()]
         files = [each for each in files if each.name != "lock" and each.suffix != ".part"]
         with self._writing:
@@ -192,11 +198,13 @@ class Machine:
         self._say(sent=len(files))
 
     def _ask_to_stop(self) -> None:
+        """Ask the worker to stop, by closing its standard input."""
         if self._run is not None and self._run.stdin is not None:
             with suppress(OSError, RuntimeError):  # a signal may interrupt this very call
                 self._run.stdin.close()
 
     def _stop(self) -> None:
+        """Ask the worker to stop, and kill it if it has not exited after the grace period."""
         if self._run is None or self._waiting is None:
             return
         self._ask_to_stop()
@@ -221,7 +229,7 @@ def _requests() -> Iterator[dict[str, Any]]:
 
 
 def _answer(listening: socket.socket, token: bytes) -> None:
-    """Send the token to all that connect: networks of containers have the same addresses on many machines."""
+    """Send the token to each connection, to identify this machine: container networks reuse the same addresses."""
     with suppress(OSError):
         while True:
             connection = listening.accept()[0]
@@ -230,9 +238,10 @@ def _answer(listening: socket.socket, token: bytes) -> None:
 
 
 def _errors(peers: dict[str, list[Any]]) -> dict[str, str | None]:
-    """Return why connections to other machines fail, by the names of these; None where they don't."""
+    """Try to connect to each peer in parallel; return an error text for each by name, or None on success."""
 
     def error(where: list[Any]) -> str | None:
+        """Connect to [address, port, token] and check the token; return an error text, or None on success."""
         address, port, token = where
         try:
             with socket.create_connection((str(address), int(port)), timeout=_TIMEOUT) as connection:

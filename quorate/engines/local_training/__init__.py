@@ -1,1 +1,1 @@
-"""Local training of many simulated clients at once, with forward and backward passes by hand."""
+"""Local training of many simulated clients at once, with hand-written forward and backward passes."""

@@ -32,7 +32,7 @@ def mlp_gradients(
 
 @dataclass(frozen=True)
 class ConvNet:
-    """A sequence of layers, each with the prefix of its parameters' names, and the places of these parameters."""
+    """A sequence of layers, each with its parameter name prefix, and the parameters' slices in the flat vector."""
 
     modules: tuple[tuple[str, nn.Module], ...]
     parameters: dict[str, ParameterSlice]
@@ -40,7 +40,9 @@ class ConvNet:
     def train(
         self, work: LocalWork, rule: UpdateRule, data: Data, batched_loss: BatchedLoss
     ) -> tuple[Tensor, list[float]]:
-        """Return a client's parameters (d,) after its steps, and their losses, up to the first that is not finite."""
+        """Run a client's local steps; return its parameters (d,) and the losses, stopping at the first non-finite
+        loss.
+        """
         flat, history = work.start.clone(), list[float]()
         for batch in work.batches:
             x, leaf = data.x[batch.indices], flat.detach().requires_grad_()

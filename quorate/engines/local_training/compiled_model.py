@@ -1,4 +1,4 @@
-"""An MLP with a forward and backward pass by hand, which trains a chunk of clients at once."""
+"""An MLP with hand-written forward and backward passes, which trains a chunk of clients at once."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from quorate.federated.local import LocalWork, Trained
 from quorate.tasks import Data
 from quorate.training.gradient import require_finite
 
-_CACHED = 1 << 21  # entries of parameters, or of inputs, of a chunk: what stays near the processor's caches
+_CACHED = 1 << 21  # parameter or input elements per chunk; roughly what fits in the CPU caches
 _MOST_CLIENTS = 100  # of a chunk
 
 
 @dataclass(frozen=True)
 class ChunkResult:
-    """The result of a chunk, as tensors that can be sent to another process.
+    """The result of training a chunk of clients, as tensors that can be sent to another process.
 
     Args:
-        losses: of each client's steps.
-        parameters: (d,) of each client, unless they are in low-rank form.
-        factors: the `tensors` of `LowRankUpdates`, if they are.
+        losses: each client's loss at each step.
+        parameters: each client's parameters (d,); empty if they are in low-rank form.
+        factors: the `tensors` of `LowRankUpdates` if the parameters are in low-rank form, else None.
     """
 
     losses: list[list[float]]
@@ -40,12 +40,12 @@ class ChunkResult:
 
 @dataclass(frozen=True)
 class CompiledModel:
-    """A model, its loss, and the training data.
+    """An MLP prepared for training many clients at once, with its loss and the training data.
 
     Args:
-        l2: factor of the penalty on its parameters.
+        l2: coefficient of the L2 penalty on the parameters.
         numel: d, the number of its parameters.
-        data: of all clients.
+        data: the training data of all clients.
     """
 
     model: Mlp
@@ -55,18 +55,20 @@ class CompiledModel:
     loss: BatchedLoss
 
     def chunk_size(self, sizes: Sequence[int]) -> int:
-        """Return the number of clients of a chunk, by the batch sizes of the first one."""
+        """Return how many clients to train in one chunk, given the batch sizes of the chunk's first client."""
         rows, features = len(sizes) * max(sizes), self.data.x[0].numel()
         entries = rows * features if is_low_rank(self.model, rows) else self.numel
         return max(1, min(_MOST_CLIENTS, _CACHED // max(entries, 1)))
 
     def can_split(self, sizes: Sequence[int]) -> bool:
-        """Return whether a smaller chunk gives the same bits, since each client's products are its own."""
+        """Return whether splitting a chunk gives bit-identical results, which holds unless the low-rank form is
+        used.
+        """
         return not is_low_rank(self.model, len(sizes) * max(sizes))
 
     @torch.no_grad()
     def train(self, works: Sequence[LocalWork]) -> ChunkResult:
-        """Train clients with equal `group_key`, and at least one step each."""
+        """Train a chunk of clients together; they must have the same `group_key`, and at least one step each."""
         model, steps, rule = self.model, Steps.of(works), UpdateRule.of(works, self.l2)
         _, count, b = steps.index.shape
         common_start = all(work.start is works[0].start for work in works)
@@ -91,11 +93,12 @@ class CompiledModel:
 
 
 def _losses(history: Tensor, steps: Steps) -> list[list[float]]:
-    """Return the losses (n, T) of the steps that each client has."""
+    """Convert the loss history (n, T) into one list per client, without the padded steps."""
     return [losses[: len(sizes) - sizes.count(0)] for losses, sizes in zip(history.tolist(), steps.sizes, strict=True)]
 
 
 def _result(parameters: Tensor, losses: Sequence[float]) -> Trained | QuorateError:
+    """Return a client's `Trained` result with its mean loss, or the error if a loss is not finite."""
     try:
         for loss in losses:
             require_finite(loss)

@@ -17,12 +17,12 @@ from quorate.engines.local_training.matmul import add_product, has_onednn, linea
 from quorate.engines.local_training.steps import Steps, UpdateRule, samples_at
 from quorate.tasks import Data
 
-_ROWS = 200  # of a window: with more, its products are faster, and there are more corrections
-_LARGE = 1 << 16  # entries of a first layer from which on a product of each client's own pays
+_ROWS = 200  # rows per window: more rows make the products faster, but need more corrections
+_LARGE = 1 << 16  # first-layer elements above which a separate product per client is faster
 
 
 class FusedMlp:
-    """The parameters of n clients during their steps."""
+    """Holds the MLP parameters of n clients, and runs their local SGD steps as batched matrix products."""
 
     def __init__(self, mlp: Mlp, steps: Steps, rule: UpdateRule) -> None:
         self._mlp, self._steps, self._rule = mlp, steps, rule
@@ -40,14 +40,14 @@ class FusedMlp:
         self._biases = [None if layer.bias is None else self._copies(layer.bias) for layer in mlp.layers]
 
     def _copies(self, parameter: ParameterSlice) -> Tensor:
-        """Return each client's values of a parameter, (n, ...)."""
+        """Return a copy of each client's initial values of a parameter, stacked as (n, ...)."""
         if self._shared:
             view = parameter.view(self._starts[0])
             return view.expand(len(self._starts), *view.shape).clone(memory_format=torch.contiguous_format)
         return torch.stack([parameter.view(start) for start in self._starts])
 
     def run(self, data: Data, loss: BatchedLoss) -> Tensor:
-        """Do all steps, and return the losses (n, T), 0 where there was no step."""
+        """Run all local steps, and return the losses (n, T); 0 where a client has no step."""
         steps, rule = self._steps, self._rule
         n, count, b = steps.index.shape
         scale = steps.scale(self._starts[0].dtype)
@@ -72,10 +72,10 @@ class FusedMlp:
         return history
 
     def _first_outputs(self, x: Tensor, at_start: bool, several: bool) -> tuple[Tensor, Tensor | None]:
-        """Return the first layer's outputs (m, k, o) for inputs (m, k, i), with the weights before the window.
+        """Return the first layer's outputs (m, k, o) for inputs (m, k, i), with the weights from before the window.
 
-        And, if the window has several steps, the Gram matrix (m, k, k) of the inputs: how much the gradient of each row
-        changes the outputs of each later row; its other entries are undefined.
+        If the window has several steps, also return the Gram matrix (m, k, k) of the inputs, otherwise None. It says
+        how much each row's gradient changes the outputs of each later row; its other elements are undefined.
         """
         layer, (m, k, _), weights, bias = self._mlp.layers[0], x.shape, self._first, self._biases[0]
         trained = self._rule.trains(layer.weight)
@@ -102,7 +102,9 @@ class FusedMlp:
         return rows, gram
 
     def _step(self, z: Tensor, step: int, losses: StepLosses) -> Tensor:
-        """Continue from the first layer's outputs, update the other layers, and return the first layer's gradient."""
+        """Finish a step from the first layer's outputs: update the other layers, and return the gradient of these
+        outputs.
+        """
         layers, m = self._mlp.layers, z.shape[0]
         activations = [Activation(layers[0].activations, z)]
         for weight, bias, layer in zip(self._weights, self._biases[1:], layers[1:], strict=True):
@@ -121,6 +123,7 @@ class FusedMlp:
         return activations[0].backward(gradient)
 
     def _update(self, weight: Tensor, parameter: ParameterSlice, gradient: Tensor, inputs: Tensor) -> None:
+        """Apply one SGD step to a stacked weight in place, given the layer's output gradients and inputs."""
         if self._rule.trains(parameter):
             weight.baddbmm_(gradient.mT, inputs, beta=self._rule.decay, alpha=-self._rule.lr)
             self._rule.add_correction(weight, parameter)
@@ -135,6 +138,7 @@ class FusedMlp:
             self._rule.add_correction(bias, layer.bias)
 
     def _update_first(self, x: Tensor, gradient: Tensor) -> None:
+        """Update the first layer's weight and bias from the inputs and output gradients of a whole window."""
         parameter = self._mlp.layers[0].weight
         if isinstance(self._first, Tensor):
             self._update(self._first[: x.shape[0]], parameter, gradient, x)
@@ -151,7 +155,7 @@ class FusedMlp:
         return torch.stack([each[:m].flatten(1).square().sum(1) for each in tensors]).sum(0)
 
     def parameters(self, client: int, d: int) -> Tensor:
-        """Return a client's parameters (d,), in memory of their own."""
+        """Return a client's parameters as a newly allocated flat tensor (d,)."""
         flat = self._starts[0].new_empty(d)
         for place, layer in enumerate(self._mlp.layers):
             layer.weight.view(flat).copy_((self._first if place == 0 else self._weights[place - 1])[client])

@@ -1,4 +1,4 @@
-"""The layers of an MLP, and where their parameters lie, for forward and backward passes by hand."""
+"""An MLP's layers and the positions of their parameters, for hand-written forward and backward passes."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ ELEMENTWISE = (nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.LeakyR
 
 @dataclass(frozen=True)
 class ParameterSlice:
-    """The place of a parameter in a flat tensor (d,)."""
+    """The offset and shape of one parameter within the flat parameter tensor (d,)."""
 
     offset: int
     shape: torch.Size
 
     @property
     def entries(self) -> slice:
-        """Where its values lie in the flat tensor."""
+        """The slice of the flat tensor that holds this parameter's values."""
         return slice(self.offset, self.offset + self.shape.numel())
 
     def view(self, flat: Tensor) -> Tensor:
-        """Return its view of a flat tensor (..., d)."""
+        """Return this parameter as a shaped view of a flat tensor (..., d)."""
         return flat[..., self.entries].view(*flat.shape[:-1], *self.shape)
 
 
@@ -57,7 +57,7 @@ class Mlp:
 
     Args:
         preprocessing: elementwise functions of the inputs.
-        layers: at least one.
+        layers: the linear layers with their activations; at least one.
     """
 
     preprocessing: tuple[nn.Module, ...]
@@ -72,7 +72,7 @@ class Mlp:
 
 
 def mlp_of(objective: Objective, layout: Layout, sample: Tensor) -> Mlp | None:
-    """Return a model as an MLP; None if it is none.
+    """Describe an objective's model as an `Mlp`; return None if it is not a plain MLP.
 
     Args:
         sample: one sample's input.
@@ -99,7 +99,7 @@ def is_mlp(objective: Objective, sample: Tensor) -> bool:
     """Return whether a model is a sequence of Linear and elementwise layers, each used once, on vectors.
 
     Args:
-        sample: one sample's input; flattened by the first layer if it is no vector.
+        sample: one sample's input; if it is not a vector, the first layer must flatten it.
     """
     model = objective.model
     layers = list(model) if type(model) is nn.Sequential else [model]
@@ -118,27 +118,27 @@ def is_mlp(objective: Objective, sample: Tensor) -> bool:
 
 
 def has_hooks(module: nn.Module) -> bool:
-    """Return whether a module has hooks, which a backward pass by hand would not run."""
+    """Return whether a module has hooks, which a hand-written backward pass would not run."""
     hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
     return any(hooks)
 
 
 def parameter_slices(layout: Layout) -> dict[str, ParameterSlice]:
-    """Return the places of all parameters by name."""
+    """Return each parameter's position in the flat tensor, by name."""
     return {name: ParameterSlice(offset, shape) for name, shape, offset in layout.places}
 
 
 def dense(parameters: Mapping[str, ParameterSlice], prefix: str, activations: tuple[nn.Module, ...]) -> Dense:
-    """Return the linear layer whose parameters' names have a prefix."""
+    """Build the `Dense` layer from the weight and bias whose names start with `prefix`."""
     return Dense(parameters[f"{prefix}weight"], parameters.get(f"{prefix}bias"), activations)
 
 
 class Activation:
-    """The activation functions of one forward pass, and their backward pass.
+    """Applies activation functions in one forward pass, and keeps what their backward pass needs.
 
     Args:
         functions: elementwise, in order.
-        z: their input; it may be written to.
+        z: the pre-activation input; it may be modified in place.
     """
 
     def __init__(self, functions: Sequence[nn.Module], z: Tensor) -> None:
@@ -156,7 +156,7 @@ class Activation:
             self._graph, self.value = value, value.detach()
 
     def backward(self, gradient: Tensor) -> Tensor:
-        """Return the gradient with respect to the input from that with respect to the value."""
+        """Return the gradient with respect to the input, given the gradient with respect to the output."""
         if self._is_relu:
             return torch.ops.aten.threshold_backward(gradient, self.value, 0)  # type: ignore[no-any-return]
         if self._input is None:

@@ -1,4 +1,4 @@
-"""Losses of many clients' outputs and their gradients: of cross-entropy by hand, of others by autograd."""
+"""Losses and their gradients for many clients at once: hand-written for cross-entropy, by autograd otherwise."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class BatchedLoss:
 
     Args:
         loss: (output, y) -> scalar.
-        targets: (n, ...), of all training data.
+        targets: targets of all training data, (n, ...).
     """
 
     def __init__(self, loss: Loss, targets: Tensor) -> None:
@@ -29,13 +29,13 @@ class BatchedLoss:
         """Compute the losses of one step.
 
         Args:
-            outputs: (n, b, ...), of each client's batch and its padding.
+            outputs: each client's model outputs for its batch, including padding, (n, b, ...).
             y: (n, b, ...).
-            sizes: of the n batches, 0 .. b.
+            sizes: sizes of the n batches, from 0 to b.
             scale: (n, b), 1 / size, and 0 for padding.
 
         Returns:
-            Losses (n,), 0 of an empty batch, and their gradient with respect to the outputs, 0 for padding.
+            Losses (n,), 0 for an empty batch, and their gradient with respect to the outputs, 0 for padding.
         """
         if self.by_hand(outputs):
             logs, labels = outputs.log_softmax(-1), y.unsqueeze(-1)
@@ -53,16 +53,16 @@ class BatchedLoss:
         return losses, gradient
 
     def by_hand(self, outputs: Tensor) -> bool:
-        """Return whether the loss of outputs (n, b, ...) is a cross-entropy that is computed by hand."""
+        """Return whether the hand-written cross-entropy, rather than autograd, applies to outputs (n, b, ...)."""
         return outputs.dim() == 3 and 0 < self._classes <= outputs.shape[-1]
 
 
 class StepLosses:
-    """The losses of several steps: each gradient is computed in its step, the values at the end.
+    """The losses of several steps: each gradient is computed in its step, and the loss values at the end.
 
     Args:
         y: (n, T b, ...), the targets of T batches.
-        sizes: of each client's T batches.
+        sizes: sizes of each client's T batches.
         scale: (n, T, b), 1 / size, and 0 for padding.
     """
 
@@ -87,7 +87,7 @@ class StepLosses:
         return outputs.softmax(-1).mul_(scale.unsqueeze(-1)).sub_(self._one_hot[:m, here])
 
     def values(self) -> Tensor:
-        """Return the losses (n, T) of the steps so far, 0 of an empty batch."""
+        """Return the losses (n, T) of the steps so far; 0 for an empty batch."""
         if not self._outputs.numel():
             return self._values
         logs = self._outputs.log_softmax(-1).gather(-1, self._y.unsqueeze(-1)).squeeze(-1)

@@ -21,18 +21,18 @@ from quorate.tasks import Data
 
 
 def is_low_rank(mlp: Mlp, rows: int) -> bool:
-    """Return whether the low-rank form pays for clients with so many rows (samples of all steps)."""
+    """Return whether the low-rank form is cheaper for clients that process `rows` samples over all steps."""
     sides = sum(sum(layer.weight.shape) for layer in mlp.layers)
     return rows <= 64 and rows * sides <= sum(layer.weight.shape.numel() for layer in mlp.layers)
 
 
 class LowRankUpdates:
-    """The updates of n clients with a common start; see `quorate.federated.lazy_updates.UpdateBatch`.
+    """The low-rank updates of n clients with a common start; see `quorate.federated.lazy_updates.UpdateBatch`.
 
     Args:
-        start: (d,).
-        count: n.
-        rule: for which `is_plain` holds.
+        start: the common initial parameters, (d,).
+        count: the number of clients, n.
+        rule: the update rule; `is_plain` must hold for it.
     """
 
     def __init__(self, mlp: Mlp, start: Tensor, count: int, rule: UpdateRule) -> None:
@@ -46,7 +46,7 @@ class LowRankUpdates:
 
     @property
     def tensors(self) -> tuple[list[Tensor], list[Tensor], Tensor]:
-        """Of each layer, output gradients (n, T b, o) times -lr and inputs (n, T b, i); and the result of `squares`."""
+        """Each layer's output gradients (n, T b, o) times -lr, each layer's inputs (n, T b, i), and `squares()`."""
         return self._gradients, self._inputs, self._squares
 
     @tensors.setter
@@ -54,13 +54,13 @@ class LowRankUpdates:
         self._gradients, self._inputs, self._squares = tensors
 
     def _rows(self, steps: Steps, width: int) -> Tensor:
-        """Return memory (n, T b, width), with zeros where a client has fewer steps than others."""
+        """Allocate a buffer (n, T b, width); it is zero-filled if some clients have fewer steps than others."""
         n, count, b = steps.index.shape
         full = steps.active[-1] == n
         return (self.start.new_empty if full else self.start.new_zeros)(n, count * b, width)
 
     def run(self, steps: Steps, data: Data, loss: BatchedLoss) -> Tensor:
-        """Do all steps of the clients, and return the losses (n, T), 0 where there was no step."""
+        """Run all local steps of the clients, and return the losses (n, T); 0 where a client has no step."""
         layers = self._mlp.layers
         self._gradients = gradients = [self._rows(steps, layer.width) for layer in layers]
         _, count, b = steps.index.shape
@@ -95,15 +95,15 @@ class LowRankUpdates:
         return losses.values()
 
     def _outputs_at_start(self, layer: Dense, x: Tensor) -> Tensor:
-        """Return a layer's outputs with the parameters of the start."""
+        """Return a layer's outputs computed with the common initial parameters."""
         bias = None if layer.bias is None else layer.bias.view(self.start)
         return linear(x.reshape(-1, x.shape[-1]), layer.weight.view(self.start), bias).view(*x.shape[:2], -1)
 
     def _corrected(self, place: int, z: Tensor, gram: Tensor) -> Tensor:
-        """Add the effect of earlier steps to a layer's outputs z (m, b, o).
+        """Add the effect of the earlier steps' weight updates to a layer's outputs z (m, b, o).
 
         Args:
-            gram: (m, b, k), products of the inputs with those of the k rows before.
+            gram: inner products of the current inputs with those of the k earlier rows, (m, b, k).
         """
         m, _, k = gram.shape
         if k == 0:
@@ -111,7 +111,7 @@ class LowRankUpdates:
         return torch.baddbmm(z, gram, self._gradients[place][:m, :k], alpha=-self._rule.lr)
 
     def _input_gradient(self, place: int, gradient: Tensor, gram: Tensor) -> Tensor:
-        """Return the gradient (m, b, i) with respect to a layer's inputs; `gram` is of the output gradients."""
+        """Return the gradient (m, b, i) of a layer's inputs; `gram` is the Gram matrix of the output gradients."""
         weight, (m, _, k) = self._mlp.layers[place].weight, gram.shape
         below = linear(gradient.reshape(-1, gradient.shape[-1]), weight.view(self.start).T)
         below = below.view(*gradient.shape[:2], -1)
@@ -120,7 +120,7 @@ class LowRankUpdates:
         return below.baddbmm_(gram, self._inputs[place][:m, :k], alpha=-self._rule.lr)
 
     def parameters(self, client: int) -> Tensor:
-        """Return a client's parameters (d,), in memory of their own."""
+        """Return a client's parameters as a newly allocated flat tensor (d,)."""
         flat = self.start.clone()
         self._add(flat, [each[client] for each in self._gradients], [each[client] for each in self._inputs])
         return flat
@@ -136,6 +136,7 @@ class LowRankUpdates:
         self._add(total, rows, [each.flatten(0, 1) for each in inputs])
 
     def _add(self, flat: Tensor, gradients: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
+        """Multiply out each layer's low-rank factors, and add the resulting update to `flat` in place."""
         for layer, gradient, given in zip(self._mlp.layers, gradients, inputs, strict=True):
             if self._rule.trains(layer.weight):
                 view = layer.weight.view(flat)
@@ -152,8 +153,8 @@ class _GramMatrices:
     """The Gram matrices of each layer's rows, for each client, which grow step by step.
 
     Args:
-        rows: (n, T b, width) of each layer, filled step by step.
-        b: rows of a step.
+        rows: each layer's buffer (n, T b, width), filled step by step.
+        b: number of rows per step.
         trains_weight: whether a layer's weights are trained; if not, its products are 0.
         trains_bias: whether its bias is trained, which is a weight whose input is always 1.
     """

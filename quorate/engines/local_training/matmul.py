@@ -65,5 +65,5 @@ def has_onednn() -> bool:
 
 
 def _dense(matrix: Tensor) -> Tensor:
-    """Return a matrix that is contiguous, or whose transpose is; oneDNN is very slow on others."""
+    """Return the matrix, copied if neither it nor its transpose is contiguous; oneDNN is very slow otherwise."""
     return matrix if matrix.is_contiguous() or matrix.T.is_contiguous() else matrix.contiguous()

@@ -15,18 +15,21 @@ from quorate.training.gradient import Gradient, Objective
 
 
 class OneByOne:
-    """Trains with the bits of real clients; another process can unpickle it, with the files that define the model."""
+    """Trains clients sequentially by autograd, bit-identical to real clients.
+
+    Another process can unpickle it, together with the files that define the model.
+    """
 
     def __init__(self, gradient: Gradient) -> None:
         self.gradient, self.data = gradient, gradient.data
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Leave out what the gradient has cached; the user's own files come first, since the model may need them."""
+        """Pickle without the gradient's caches; the user's own files come first, since the model may need them."""
         own = self.gradient
         return _unpickled, (OwnFiles(), own.objective, replace(own.layout), own.data, own.settings, own.buffer_factors)
 
     def train(self, works: Sequence[LocalWork]) -> list[Trained | None]:
-        """Return each client's result, None if there is an error."""
+        """Train each client in turn and return the results, with None for a client whose training has failed."""
         results: list[Trained | None] = []
         for work in works:
             result = self._result(work)
@@ -34,11 +37,12 @@ class OneByOne:
         return results
 
     def results(self, works: Sequence[LocalWork], chunk: Sequence[Trained | None]) -> Iterator[Trained | QuorateError]:
-        """Yield the result of each client of a chunk; an error is met again here."""
+        """Yield the result of each client of a chunk; a failed client is trained again here to reproduce its error."""
         for work, result in zip(works, chunk, strict=True):
             yield self._result(work) if result is None else result
 
     def _result(self, work: LocalWork) -> Trained | QuorateError:
+        """Train one client, and return its result, or the `QuorateError` instead of raising it."""
         try:
             with torch.enable_grad():
                 return train(self.gradient, self.gradient.layout, work)
@@ -47,6 +51,7 @@ class OneByOne:
 
 
 def _unpickled(files: OwnFiles, objective: Objective, *rest: Any) -> OneByOne:
+    """Rebuild a `OneByOne` when it is unpickled, cloning the shared-memory tensors that training modifies."""
     placed = {name for name, _, _ in rest[0].places}
     changing = [each for name, each in objective.named_parameters() if name in placed and not each.requires_grad]
     for buffer in (*objective.buffers(), *changing):

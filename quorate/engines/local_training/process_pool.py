@@ -31,21 +31,21 @@ _GRACE = 5.0  # seconds that a process has to end after SIGTERM
 
 
 class ChunkTrainer(Protocol):
-    """What trains a chunk of clients, in any process: `CompiledModel` or `OneByOne`."""
+    """An object that trains a chunk of clients, in any process: `CompiledModel` or `OneByOne`."""
 
     @property
     def data(self) -> Data:
         """The training data."""
 
     def train(self, works: Sequence[LocalWork]) -> Any:
-        """Return the result of a chunk, as an object that can be pickled, and is no `str`."""
+        """Train a chunk of clients, and return a picklable result that is not a `str`."""
 
 
 class PoolWorker:
     """One process of the pool.
 
     Args:
-        setup: (what trains chunks, its number of torch threads).
+        setup: message with the `ChunkTrainer` and the number of torch threads.
 
     Raises:
         OSError: if it can't be started.
@@ -76,22 +76,22 @@ class PoolWorker:
 
     @property
     def pid(self) -> int:
-        """Its process ID."""
+        """The worker's process ID."""
         return self._process.pid
 
     def fileno(self) -> int:
-        """Return the file descriptor that becomes readable with its next message."""
+        """Return the file descriptor that becomes readable when the worker sends a message."""
         return self._connection.fileno()
 
     def send(self, number: int, works: Sequence[LocalWork]) -> None:
-        """Send a chunk."""
+        """Send the worker a numbered chunk of clients to train."""
         if not self.chunks:
             self._last_message = time.monotonic()
         send(self._connection, list(works))
         self.chunks.append(number)
 
     def receive(self) -> tuple[int, Any] | None:
-        """Return the number and the result of a chunk; None if the message is that it is ready.
+        """Return the number and result of the worker's next finished chunk; None for its initial "ready" message.
 
         Raises:
             EOFError: if it has ended.
@@ -108,12 +108,12 @@ class PoolWorker:
 
     @property
     def hangs(self) -> bool:
-        """Whether it has sent nothing for so long that it is taken to hang."""
+        """Whether the worker has outstanding chunks, and has been silent for longer than the timeout."""
         return bool(self.chunks) and time.monotonic() - self._last_message > _TIMEOUT
 
 
 class ProcessPool:
-    """This process and further ones.
+    """Distributes chunks of clients between this process and worker processes.
 
     Args:
         count: number of processes, this one included.
@@ -157,6 +157,7 @@ class ProcessPool:
         return [results[number] for number in range(len(chunks))]
 
     def _train(self, chunks: Sequence[Sequence[LocalWork]], queue: deque[int], results: dict[int, Any]) -> None:
+        """Hand out and train the queued chunks until all have a result, requeueing those of lost workers."""
         while len(results) < len(chunks):
             ready = [worker for worker in self.workers if worker.ready]
             for worker in ready:
@@ -174,7 +175,7 @@ class ProcessPool:
     def _send(
         self, worker: PoolWorker, queue: deque[int], chunks: Sequence[Sequence[LocalWork]], processes: int
     ) -> None:
-        """Send a chunk to a worker that has none; a second one, so that it need not wait, if there are enough."""
+        """Send an idle worker a chunk, and a second one to keep it busy if enough chunks are queued."""
         while queue and (not worker.chunks or (len(worker.chunks) < 2 and len(queue) > processes)):
             try:
                 worker.send(queue[0], chunks[queue[0]])
@@ -184,7 +185,7 @@ class ProcessPool:
             queue.popleft()
 
     def _receive(self, workers: Sequence[PoolWorker], seconds: float, results: dict[int, Any]) -> None:
-        """Receive the messages that arrive within some seconds; return at once if none is expected."""
+        """Wait up to `seconds` for worker messages and store their results; return at once if none is expected."""
         expected = [worker for worker in workers if worker.chunks or not worker.ready]
         for worker in select.select(expected, [], [], seconds)[0] if expected else []:
             try:
@@ -195,19 +196,21 @@ class ProcessPool:
                 self._lose(worker, str(error) or type(error).__name__)
 
     def _lose(self, worker: PoolWorker, why: str) -> None:
+        """Terminate a failed worker, remove it from the pool, and record the reason in `lost`."""
         self.lost.append(f"process {worker.pid}: {why[:200]}; its work was repeated")
         self.workers = [each for each in self.workers if each is not worker]
         worker.chunks.clear()
         worker.end()
 
     def close(self) -> None:
-        """End the further processes."""
+        """Terminate the worker processes."""
         for worker in self.workers:
             worker.end()
         self.workers = []
 
 
 def _end(connection: socket.socket, process: subprocess.Popen[bytes]) -> None:
+    """Close a worker's connection and wait for it to exit, escalating to SIGTERM and then SIGKILL."""
     connection.close()
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(0.2)
@@ -235,6 +238,6 @@ def serve(connection: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # it goes to the whole process group; the other process ends this one
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the parent stops this process
     with contextlib.suppress(EOFError, OSError):
         serve(socket.socket(fileno=int(sys.argv[1])))

@@ -27,11 +27,11 @@ _LARGE = 1 << 20  # bytes
 _ALIGNMENT = 64  # bytes
 
 Place = tuple[int, torch.dtype, tuple[int, ...], bool | None]
-"""Of a tensor in shared memory: (offset in bytes, dtype, shape, `requires_grad` of a parameter, else None)."""
+"""A tensor's location in shared memory: (offset in bytes, dtype, shape, `requires_grad` if a parameter, else None)."""
 
 
 class _Pickler(pickle.Pickler):
-    """Pickles an object without its tensors, and lays these out in shared memory, each of them once."""
+    """Pickles an object without its tensors, and assigns each distinct tensor a location in shared memory."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
@@ -65,7 +65,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 class SharedMessage:
-    """A message that can be sent several times; a context, which frees its memory here.
+    """A pickled object with its tensors in shared memory; it can be sent repeatedly, and is freed on context exit.
 
     Raises:
         OSError: if there is not enough memory.
@@ -110,7 +110,7 @@ class SharedMessage:
 
 
 def _write(file: int, tensor: Tensor, start: int) -> int:
-    """Write a tensor's values to a place in a file, and return their size in bytes."""
+    """Write a tensor's values to a file at offset `start`, and return their size in bytes."""
     raw = tensor.reshape(-1).view(torch.uint8).numpy().data if tensor.numel() else memoryview(b"")
     written = 0
     while written < len(raw):
@@ -119,7 +119,7 @@ def _write(file: int, tensor: Tensor, start: int) -> int:
 
 
 def _mapped(memory: mmap.mmap | None, place: Place) -> Tensor:
-    """Return the tensor at a place in shared memory."""
+    """Return a tensor that views the given location in shared memory."""
     start, dtype, shape, trained = place
     count = torch.Size(shape).numel()
     if not count or memory is None:
@@ -130,13 +130,13 @@ def _mapped(memory: mmap.mmap | None, place: Place) -> Tensor:
 
 
 def send(to: socket.socket, content: object) -> None:
-    """Send an object; raises what `SharedMessage` and its `send` do."""
+    """Send an object over a socket as a `SharedMessage`; raises the same errors as that class."""
     with SharedMessage(content) as message:
         message.send(to)
 
 
 def receive(source: socket.socket) -> Any:
-    """Wait for an object; its receiver may write to its tensors.
+    """Block until an object arrives on the socket, and return it; the receiver may modify its tensors.
 
     Raises:
         EOFError: if the other process has ended.

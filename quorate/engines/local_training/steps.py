@@ -17,12 +17,12 @@ from quorate.training.optimizer import Optimizer
 
 @dataclass(frozen=True)
 class Steps:
-    """The steps of n clients, those with the most steps first.
+    """The padded batches of all local steps of n clients, with the clients that have the most steps first.
 
     Args:
-        works: with equal `group_key`.
+        works: the clients' local work, all with the same `group_key`.
         index: (n, T, b), positions in the training data; smaller batches are padded with the client's own samples.
-        sizes: of the n times T batches; 0 for none.
+        sizes: size of each client's T batches; 0 where it has no step.
     """
 
     works: Sequence[LocalWork]
@@ -31,7 +31,7 @@ class Steps:
 
     @classmethod
     def of(cls, works: Sequence[LocalWork]) -> Steps:
-        """Lay out works that have at least one step each."""
+        """Build the padded sample indices for clients that have at least one step each."""
         sizes = [work.sizes for work in works]
         longest, widest = max(map(len, sizes)), max(map(max, sizes))
         index = torch.stack([_rows(work, widest, longest) for work in works])
@@ -57,7 +57,7 @@ def samples_at(data: Data, index: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _rows(work: LocalWork, width: int, steps: int) -> Tensor:
-    """Return one client's (T, b) positions."""
+    """Return one client's sample indices, padded to the shape (steps, width)."""
     pieces = []
     for order in work.orders:
         size = order.shape[0] if work.batch == "full" else min(work.batch, width)
@@ -79,7 +79,7 @@ def group_key(work: LocalWork) -> tuple[object, ...]:
 
 
 def why_not_plain(optimizer: Optimizer) -> str | None:
-    """Return why an optimizer's step is not `w - lr (gradient + weight_decay w)`; None if it is."""
+    """Return why an optimizer's step is not plain SGD, `w - lr (gradient + weight_decay w)`; None if it is."""
     if optimizer.plain is not None:
         return None
     if optimizer.name.lower() != "sgd":
@@ -95,11 +95,12 @@ class UpdateRule:
     """The update of a step: w <- decay w + correction - lr gradient.
 
     Args:
-        lr: the learning rate, its factor included.
+        lr: the learning rate, already multiplied by the work's `factor`.
         decay: less than 1 with weight decay, an l2 penalty, or a proximal term.
-        correction: (n, d), of the proximal term and the gradient's shift; (1, d) if it is the same for all; None for 0.
+        correction: additive term (n, d) from the proximal term and the gradient shift; (1, d) if it is the same for all
+            clients; None for 0.
         trainable: slices of the parameters (d,) that are trained; None: all.
-        l2: factor of the penalty.
+        l2: coefficient of the L2 penalty.
     """
 
     lr: float
@@ -110,7 +111,7 @@ class UpdateRule:
 
     @classmethod
     def of(cls, works: Sequence[LocalWork], l2: float) -> UpdateRule:
-        """Return the rule of works with equal `group_key`; `l2` is the objective's."""
+        """Build the update rule for works with the same `group_key`; `l2` is the objective's penalty coefficient."""
         first = works[0]
         assert first.optimizer.plain is not None
         lr, weight_decay = first.optimizer.plain
@@ -133,18 +134,19 @@ class UpdateRule:
         return any(place.start <= own.start and own.stop <= place.stop for place in self.trainable)
 
     def trains_partly(self, parameter: ParameterSlice) -> bool:
-        """Return whether some entries of a parameter are trained, and others are not."""
+        """Return whether some elements of a parameter are trained, and others are not."""
         own = parameter.entries
         overlaps = any(place.start < own.stop and own.start < place.stop for place in self.trainable or ())
         return overlaps and not self.trains(parameter)
 
     def add_correction(self, values: Tensor, parameter: ParameterSlice) -> None:
-        """Add the correction to the first clients' values (m, ...) of a parameter."""
+        """Add the correction term in place to a parameter's values (m, ...) for the first m clients."""
         if self.correction is not None:
             values += parameter.view(self.correction[: len(values)])
 
 
 def _correction(work: LocalWork) -> Tensor:
+    """Return a client's constant update term (d,) before the learning rate: `proximal * anchor - shift`."""
     anchor = work.start if work.anchor is None else work.anchor
     correction = anchor * work.proximal if work.proximal else torch.zeros_like(anchor)
     return correction if work.shift is None else correction.sub_(work.shift)

@@ -1,9 +1,9 @@
-"""Trains many clients at once, in the fastest way that their model allows.
+"""Trains many clients at once, with the fastest strategy that their model allows.
 
-The way depends on the model, the optimizer and the shapes only, so that equal runs have equal bits. Clients of an MLP
-are trained side by side: for few steps in low-rank form (`low_rank_mlp`), else with fused updates (`fused_mlp`). Their
-results equal those of one client after another, as all other models are trained (`one_by_one`), up to rounding.
-`benchmarks/federations/backward_passes.py` compares the ways with `torch.vmap`.
+The strategy depends only on the model, the optimizer and the shapes, so that equal runs are bit-identical. Clients with
+an MLP are trained side by side: in low-rank form if they take few steps (`low_rank_mlp`), otherwise with fused updates
+(`fused_mlp`). Up to rounding, the results equal those of sequential training (`one_by_one`), which is used for all
+other models. `benchmarks/federations/backward_passes.py` compares the strategies with `torch.vmap`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from quorate.engines.local_training.process_pool import ProcessPool
 
 _PAYS = 5.0  # CPU seconds of local training after which the rest is assumed to be long enough for a second process
-_LARGEST = 1 << 26  # entries of a model of which another process gets a copy without being asked to
+_LARGEST = 1 << 26  # elements of the largest model that "auto" copies to a second process
 
 
 @dataclass
@@ -39,17 +39,18 @@ class CohortTrainer:
     """Trains the cohort of a round; it is a `quorate.federated.local.Train`.
 
     Args:
-        gradient: of the task.
-        exact: one client after another, with the bits of real clients.
-        processes: that share the work, this one included; "auto": a second one if a core is idle and there is enough
-            work. The others start in the background, and get work when they are ready; the bits are the same.
+        gradient: the task's gradient function.
+        exact: train one client after another, bit-identical to real clients.
+        processes: number of processes that share the work, this one included; "auto" adds a second if a core is idle
+            and there is enough work. The others start in the background, and get work when they are ready; the results
+            are bit-identical.
     """
 
     gradient: Gradient
     exact: bool = False
     processes: int | Literal["auto"] = 1
     reasons: dict[str, None] = field(default_factory=dict)
-    """Why clients were trained one after another after all; for the run's record."""
+    """The reasons why training fell back to one client after another; for the run's record."""
 
     def __post_init__(self) -> None:
         self._model: CompiledModel | None = None
@@ -85,7 +86,7 @@ class CohortTrainer:
         ]
 
     def train_side_by_side(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError] | None:
-        """Train clients with equal `group_key`; None if that must be one after another, for a reason that is kept."""
+        """Train clients with the same `group_key` as a batch; return None if they must be trained sequentially."""
         if self.exact or works[0].accumulates:
             return None
         first = next((work for work in works if work.sizes), None)
@@ -100,12 +101,14 @@ class CohortTrainer:
             try:
                 return self._train_in_chunks(works)
             except Exception as error:  # whatever it is, the task raises it again one by one if it is the task's own
-                reason = f"the backward pass by hand failed: {(str(error) or type(error).__name__).splitlines()[0]}"
+                reason = (
+                    f"the hand-written backward pass failed: {(str(error) or type(error).__name__).splitlines()[0]}"
+                )
         self.reasons[reason] = None
         return None
 
     def _compile(self, work: LocalWork) -> str | None:
-        """Prepare the model for a backward pass by hand; return why that is not possible, if it is not."""
+        """Prepare the model for the hand-written backward pass; return the reason if that is impossible, else None."""
         gradient = self.gradient
         if gradient.sequential is not None:
             return gradient.sequential
@@ -121,7 +124,7 @@ class CohortTrainer:
                 loss = BatchedLoss(objective.loss, gradient.data.y)
                 self._model = CompiledModel(model, objective.l2, layout.numel, gradient.data, loss)
             self._is_compiled = True
-        return gradient.sequential or (None if self._model is not None else "the model is no plain MLP")
+        return gradient.sequential or (None if self._model is not None else "the model is not a plain MLP")
 
     def _train_in_chunks(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
         model = self._model
@@ -147,7 +150,7 @@ class CohortTrainer:
         return results
 
     def _train_chunks(self, model: CompiledModel | OneByOne, chunks: Sequence[Sequence[LocalWork]]) -> list[Any]:
-        """Train chunks, on several processes if that pays."""
+        """Train chunks of clients, on several processes if that is worthwhile."""
         began, accumulates = time.process_time(), chunks[0][0].accumulates
         pool = None if accumulates else self._started_pool(model)
         trained = pool.train(chunks) if pool and pool.ready > 1 else [model.train(chunk) for chunk in chunks]
@@ -155,7 +158,7 @@ class CohortTrainer:
         return trained
 
     def _started_pool(self, model: CompiledModel | OneByOne) -> ProcessPool | None:
-        """Return the processes that share the work of a model; start them if that pays."""
+        """Return the process pool for this model, starting it first if that is worthwhile; None if there is none."""
         if self._pool is None and self._pays():
             from quorate.engines.local_training.process_pool import ProcessPool
 
@@ -163,7 +166,7 @@ class CohortTrainer:
         return self._pool if self._pool is not None and self._pool.model is model else None
 
     def _pays(self) -> bool:
-        """Return whether further processes pay; "auto" assumes that they do not where each would read files itself."""
+        """Return whether extra processes are worthwhile; with "auto", never if each would have to read files itself."""
         if find_gpu(self.gradient) is not None:  # each would need the model on the GPU
             return False
         if self.processes != "auto":
@@ -173,15 +176,15 @@ class CohortTrainer:
 
     @property
     def lost(self) -> list[str]:
-        """Why further processes could not be started, or were lost; for the run's record."""
+        """The reasons why worker processes could not be started, or were lost; for the run's record."""
         return [] if self._pool is None else self._pool.lost
 
     def wait(self, seconds: float) -> bool:
-        """Wait at most so long until all further processes are ready; return whether they are."""
+        """Wait up to `seconds` for all worker processes to be ready; return whether they are."""
         return self._pool is not None and self._pool.wait(seconds)
 
     def close(self) -> None:
-        """End the further processes; the trainer continues without them."""
+        """Terminate the worker processes; the trainer continues without them."""
         if self._pool is not None:
             self._pool.close()
 

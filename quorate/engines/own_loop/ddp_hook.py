@@ -46,10 +46,10 @@ def ddp_hook(
     The model, as the first argument, gives codec states and errors the names of its parameters. It may be None.
 
     Args:
-        exchange: an exchange, a codec, or the name of a codec in recipes; a name of a codec with a considerable error
-            stands for that codec inside `error_feedback`.
-        node: this process's; None: one over the default process group, closed when the process ends.
-        weights: of the workers in the average, the same on all; they sum to 1. None: equal weights.
+        exchange: an exchange, a codec, or a codec's name in recipes; a named codec with a considerable compression
+            error is wrapped in `error_feedback`.
+        node: this process's node; None creates one over the default process group, closed when the process exits.
+        weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
 
     Raises:
@@ -70,12 +70,12 @@ def ddp_hook(
 
 
 def codec_of(name: str) -> Codec:
-    """Return a codec by its name in recipes; one with a considerable error is put into `error_feedback`."""
+    """Build a codec from its name in recipes, wrapped in `error_feedback` if its compression error is considerable."""
     return with_error_feedback(registry.build("codec", {"name": name}))
 
 
 def with_error_feedback(codec: Codec) -> Codec:
-    """Return a codec inside `error_feedback` if its error is considerable, and otherwise the codec itself."""
+    """Wrap a codec in `error_feedback` if its compression error is considerable; otherwise return it unchanged."""
     lossy = not codec.unbiased and not isinstance(codec, CollectiveCodec) and codec.bound(1 << 20) > _NEGLIGIBLE
     return ErrorFeedback(codec) if lossy else codec
 
@@ -134,7 +134,7 @@ class DdpHook:
         return held
 
     def load_state_dict(self, held: Mapping[str, Tensor]) -> None:
-        """Restore the result of `state_dict` of the same rank; codec states that it lacks start anew."""
+        """Restore a `state_dict` of the same rank; codec states that it lacks are reinitialized."""
         self.step = int(held["step"])
         self._pieces = {name: tensor for name, tensor in held.items() if name != "step"}
         self._buckets.clear()
@@ -160,6 +160,7 @@ class DdpHook:
         return held
 
     def _name(self, state: object, parameter: Tensor) -> str:
+        """Return a parameter's name in the model that was passed as hook state, or a numbered fallback name."""
         if not self._names and isinstance(state, nn.Module):
             self._names = {id(each): (name.removeprefix("module."), each) for name, each in state.named_parameters()}
         number = f"parameter {len(self._names)}"

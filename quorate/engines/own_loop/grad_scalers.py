@@ -1,4 +1,4 @@
-"""Whether a script scales its loss, which communication hooks are not told."""
+"""Detects whether a script scales its loss, which DDP does not tell communication hooks."""
 
 from __future__ import annotations
 

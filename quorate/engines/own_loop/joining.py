@@ -1,4 +1,4 @@
-"""Connects the processes of a script: over the process group that it has, or over a new one."""
+"""Connects a script's processes, over its existing process group or over a new one."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def is_distributed() -> bool:
             missing = ", ".join(name for name in VARIABLES if name not in os.environ)
             raise QuorateError(
                 f"{launcher} has started {count} processes ({variable}), but each would train alone: {missing} not set",
-                "start the script by torchrun, or call `torch.distributed.init_process_group` before the loop",
+                "start the script with torchrun, or call `torch.distributed.init_process_group` before the loop",
             )
     return False
 
 
 @contextmanager
 def join_processes(device: torch.device, new_device: str, timeout: float) -> Iterator[ProcessNode]:
-    """Yield this process's node. A process group that exists is used and stays; otherwise one is made for the context.
+    """Yield this process's node, reusing an existing process group or creating one for the context's duration.
 
     Args:
         device: The device of the model.
@@ -75,6 +75,7 @@ def _report_errors(node: ProcessNode) -> Iterator[None]:
 
 @contextmanager
 def _use_existing_group(device: torch.device, timeout: float) -> Iterator[ProcessNode]:
+    """Yield a node over the script's default process group, and close only the node afterwards."""
     store = PrefixStore(f"quorate-loop-{next(_VISITS)}", _get_default_store())
     needs_memory = one_machine.in_use() is None
     if needs_memory:

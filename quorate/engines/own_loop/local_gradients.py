@@ -1,4 +1,4 @@
-"""Marks gradients as a worker's own, so that they are exchanged when the training loop first reads them."""
+"""Marks gradients as local to a worker, so that they are exchanged when the training loop first reads them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _intercept(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Exchange the marked gradients among a function's arguments if it reads them, and call it."""
+    """Implement `__torch_function__`: exchange the marked gradients first if `func` reads them, then call it."""
     owners: list[LocalGradients] = [each.owner for each in types if hasattr(each, "owner")]
     is_attribute = getattr(func, "__name__", "") == "__get__"
     if func not in _NOT_READING and not is_attribute:
@@ -40,7 +40,7 @@ def _intercept(
 
 
 class LocalGradients:
-    """The marks on the gradients of one optimizer.
+    """Marks one optimizer's gradients as not yet exchanged, to intercept the first read of them.
 
     A mark replaces the class of a tensor, so the tensor remains the same object with the same memory.
 

@@ -29,7 +29,7 @@ _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 
 
 class LoopCheckpoints:
-    """The checkpoints of the programs of a model's optimizers."""
+    """Saves and restores the program state of each of a model's optimizers."""
 
     def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel) -> None:
         self._loops, self._model, self._everyone = loops, model, model.everyone
@@ -40,11 +40,11 @@ class LoopCheckpoints:
 
     @staticmethod
     def has_memory(loop: OptimizerLoop) -> bool:
-        """Return whether a program remembers more than the parameters: outer momentum, or the residuals of a codec."""
+        """Return whether a loop's program has state beyond the parameters: outer momentum, or a codec's residuals."""
         return loop.name == "diloco" or not isinstance(loop.given_exchange.codec, Identity)
 
     def start(self) -> None:
-        """Start the programs, from the states that the optimizers bring; all processes must call this."""
+        """Start the programs from the states stored in the optimizers, if any; all processes must call this."""
         found = {loop: self._take_from_optimizer(loop) for loop in self._loops}
         for loop, saved in found.items():
             if saved is not None and not self._matches_model(saved):
@@ -61,7 +61,7 @@ class LoopCheckpoints:
             self._hooks.enter_context(optimizer.register_load_state_dict_post_hook(partial(self._after_loading, loop)))
 
     def finish(self) -> None:
-        """Leave the states with the optimizers, after the workers have averaged their models."""
+        """Store each program's final state in its optimizer, after the workers have averaged their models."""
         self._has_ended = True
         for loop in self._loops:
             if self._is_worth_keeping(loop):
@@ -69,8 +69,8 @@ class LoopCheckpoints:
         if self._was_saved and not self._was_asked:
             warn(
                 self._everyone,
-                "with a sharded model, `optimizer.state_dict()` lacks the state of the loop, so a resumed training"
-                " loses it; save `loop.state_dict()` of each process, too",
+                "with a sharded model, `optimizer.state_dict()` lacks the state of the loop, so a resumed run loses it;"
+                " save `loop.state_dict()` of each process, too",
             )
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class LoopCheckpoints:
 
     @contextmanager
     def gather(self) -> Iterator[None]:
-        """Let the states hold those of all processes within this context; all must enter it."""
+        """Make state dicts taken within this context include the states of all processes; all must enter it."""
         before = self._gathered
         if not self._model.is_sharded and not before:
             self._gathered = {
@@ -94,7 +94,7 @@ class LoopCheckpoints:
             self._gathered = before
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of each optimizer, by its number."""
+        """Return the loop state of each optimizer, keyed by the optimizer's index."""
         self._require_resumable()
         self._was_asked = True
         return {
@@ -107,7 +107,7 @@ class LoopCheckpoints:
         self._require_resumable()
         if not isinstance(states, Mapping) or list(states) != [str(number) for number in range(len(self._loops))]:
             raise QuorateError(
-                f"this is no state of a loop with {len(self._loops)} optimizer{'s' * (len(self._loops) > 1)}",
+                f"this is not the state of a loop with {len(self._loops)} optimizer{'s' * (len(self._loops) > 1)}",
                 "pass what `loop.state_dict()` has returned",
             )
         reshard(self._model.module)
@@ -122,7 +122,7 @@ class LoopCheckpoints:
             self._restore(loop, saved)
 
     def drop_pending(self) -> None:
-        """Forget a state that was loaded with an optimizer, if the parameters that belong to it never were."""
+        """Discard a loop state loaded with an optimizer if the matching model parameters were never loaded."""
         if self._pending:
             self._report_unused(_OTHER_MODEL)
             for loop in self._pending:
@@ -139,10 +139,11 @@ class LoopCheckpoints:
             )
 
     def _is_worth_keeping(self, loop: OptimizerLoop) -> bool:
+        """Return whether a loop's program is resumable, and has state of its own to save."""
         return loop.name in RESUMABLE and (loop.name != "synchronous_sgd" or self.has_memory(loop))
 
     def _find_tensors(self, loop: OptimizerLoop, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return parameters and the buffers that are saved with them; the first loop has all unassigned ones."""
+        """Return `parameters` and the buffers saved with them, by name; unassigned buffers go to the first loop."""
         buffers = self._model.find_buffers() if loop is self._loops[0] else {}
         taken = {name for each in self._loops for name in each.statistics}
         return {
@@ -152,6 +153,9 @@ class LoopCheckpoints:
         }
 
     def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
+        """Return a snapshot of this process's state for one loop, including the model tensors that may differ by
+        worker.
+        """
         reshard(self._model.module)
         are_equal = self._has_ended or (loop.name == "synchronous_sgd" and not self._model.is_sharded)
         tensors = {} if are_equal else self._find_tensors(loop, loop.trained)
@@ -170,6 +174,7 @@ class LoopCheckpoints:
             state_dict["param_groups"][0][KEY] = self._gathered.get(loop) or self._capture(loop, with_optimizer=False)
 
     def _after_loading(self, loop: OptimizerLoop, _: Any) -> None:
+        """After `optimizer.load_state_dict`, restore the loop state in it, or defer that until the model is loaded."""
         if KEY in loop.optimizer.param_groups[0] and (saved := self._take_from_optimizer(loop)) is not None:
             self._pending[loop] = saved
             self._restore_pending()
@@ -179,6 +184,7 @@ class LoopCheckpoints:
                 self._model_hook.enter_context(hook)
 
     def _restore_pending(self) -> None:
+        """Restore the deferred loop states whose matching parameters the model now has."""
         for loop, saved in list(self._pending.items()):
             if self._matches_model(saved):
                 self._restore(loop, self._pending.pop(loop))
@@ -195,10 +201,11 @@ class LoopCheckpoints:
         return saved
 
     def _matches_model(self, saved: SavedState) -> bool:
-        """Return whether any process has its state's parameters; all may have loaded the model of rank 0."""
+        """Return whether any process has the parameters that its state was saved with; all may have loaded rank 0's."""
         return any(found for (found,) in self._everyone.gather_numbers([saved.matches_model()]))
 
     def _report_unused(self, cause: str) -> None:
+        """Warn that the loop state in the optimizer is ignored, and why."""
         warn(
             self._everyone,
             f"the state of an earlier loop in the optimizer is not used, and the program starts anew: {cause}",

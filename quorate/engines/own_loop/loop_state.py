@@ -49,6 +49,7 @@ def describe_program(loop: OptimizerLoop) -> dict[str, str | int]:
 
 
 def _describe(path: str, part: Any) -> dict[str, str | int]:
+    """Recursively flatten a component into dotted keys that map to its name and its integer and string settings."""
     if isinstance(part, int | str):
         return {path: part}
     if isinstance(part, tuple):
@@ -75,7 +76,7 @@ def capture(
     model: Mapping[str, Tensor],
     with_optimizer: bool,
 ) -> State:
-    """Return a copy of this process's state, without any communication.
+    """Return a copy of this process's loop state, without any communication.
 
     Args:
         rank: This process's rank among all processes.
@@ -111,7 +112,7 @@ def capture(
 
 
 def gather(state: State, everyone: Replicas) -> State:
-    """Return the state of all processes, from the state of each; all must call this."""
+    """Gather the loop states of all processes into one state; all processes must call this."""
     header, tensors = json.loads(state["header"]), dict(state["tensors"])
     own = {name: each for name, each in tensors.items() if not name.startswith("shared.")}
     for text in everyone.gather_bytes(json.dumps(header["ranks"]).encode()):
@@ -122,7 +123,7 @@ def gather(state: State, everyone: Replicas) -> State:
 
 
 def _encode(value: Any, tensors: dict[str, Tensor], prefix: str) -> Any:
-    """Return an optimizer's state as JSON values, and add its tensors to `tensors`."""
+    """Encode an optimizer's state as JSON values, moving its tensors into `tensors`."""
     if isinstance(value, Tensor):
         name = f"{prefix}{len(tensors)}"
         tensors[name] = get_local(value).to_dense()
@@ -140,6 +141,7 @@ def _encode(value: Any, tensors: dict[str, Tensor], prefix: str) -> Any:
 
 
 def _decode(value: Any, convert: Callable[[dict[str, Any]], Tensor]) -> Any:
+    """Rebuild an optimizer's state from the result of `_encode`; `convert` resolves tensor references."""
     if isinstance(value, list):
         return [_decode(each, convert) for each in value]
     if isinstance(value, dict):
@@ -148,7 +150,7 @@ def _decode(value: Any, convert: Callable[[dict[str, Any]], Tensor]) -> Any:
 
 
 class SavedState:
-    """A state that is about to be loaded.
+    """A saved loop state, parsed and validated before it is restored.
 
     Raises:
         QuorateError: If it is damaged, or of a later format.
@@ -160,7 +162,9 @@ class SavedState:
             self._header, self._tensors = json.loads(state["header"]), state["tensors"]
             version = self._header["format"]
         except (TypeError, KeyError, ValueError) as error:
-            raise QuorateError("this is no state of a loop", "pass what `loop.state_dict()` has returned") from error
+            raise QuorateError(
+                "this is not the state of a loop", "pass what `loop.state_dict()` has returned"
+            ) from error
         if version != FORMAT:
             raise QuorateError(
                 f"the state of the loop has format {version}, which this version can't read", "upgrade Quorate"
@@ -177,7 +181,7 @@ class SavedState:
         now, before = describe_program(self._loop), self._header["program"]
         for key, value in now.items():
             if before.get(key, value) != value:
-                return f"it is that of {key} = {before[key]}, and the loop has {value}"
+                return f"it was saved with {key} = {before[key]}, and the loop has {value}"
         held = self._loop.find_parameters()
         for name in self._header["parameters"]:
             if name not in held:
@@ -185,7 +189,7 @@ class SavedState:
         return ""
 
     def matches_model(self) -> bool:
-        """Return whether the model has the parameters that it showed when the state was taken."""
+        """Return whether the model's parameters match the checksum that was recorded when the state was saved."""
         held = self._loop.find_parameters()
         return bool(
             compute_checksum(get_local(held[name]) for name in self._header["parameters"]) == self._header["checksum"]
@@ -243,19 +247,21 @@ class SavedState:
         loop.steps = header["steps"]
 
     def _warn_of_missing_ranks(self, everyone: Replicas) -> None:
+        """Warn that codec residuals are lost, because the checkpoint lacks the state of some processes."""
         size = self._header["size"]
         if size != everyone.node.size:
-            cause = f"the checkpoint is of {size} processes, not {everyone.node.size}"
+            cause = f"the checkpoint was saved by {size} processes, not {everyone.node.size}"
         else:
-            cause = "the checkpoint lacks the own state of some processes (save it within `with loop.checkpoint():`)"
+            cause = "the checkpoint lacks the local state of some processes (save it within `with loop.checkpoint():`)"
         warn(everyone, f"{cause}, so all continue from its model and optimizer, without the residuals of the codec")
 
     def _select(self, prefix: str) -> dict[str, Tensor]:
+        """Return the saved tensors whose names start with `prefix`, with the prefix removed."""
         listed = {name for each in self._header["ranks"].values() for name in each["tensors"]}
         return {name.removeprefix(prefix): self._tensors[name] for name in sorted(listed) if name.startswith(prefix)}
 
     def _restore_optimizer(self, encoded: Any, held: Mapping[str, Tensor]) -> None:
-        """Replace the state of the optimizer; its settings stay."""
+        """Load the saved per-parameter optimizer state; the optimizer's hyperparameters are kept."""
         if encoded is None:
             return
         optimizer = self._loop.optimizer
@@ -272,6 +278,7 @@ class SavedState:
         optimizer.param_groups = groups
 
     def _convert(self, parameter: Tensor, entry: dict[str, Any]) -> Tensor:
+        """Return a copy of a saved optimizer tensor, sharded like `parameter` if it was saved as a shard."""
         value: Tensor = self._tensors[entry["tensor"]].clone()
         if not entry["sharded"]:
             return value
@@ -281,6 +288,6 @@ class SavedState:
 
 
 def warn(everyone: Replicas, message: str) -> None:
-    """Issue a warning on rank 0, about something that all processes have found."""
+    """Issue a warning on rank 0 only, for a condition that all processes have detected."""
     if everyone.node.rank == 0:
         warnings.warn(message, QuorateWarning, stacklevel=2)

@@ -56,11 +56,11 @@ def _reads_gradients(program: Program) -> bool:
 
 
 class OptimizerLoop:
-    """The program of one optimizer.
+    """Runs a distributed training program on one optimizer's parameters, driven by the user's training loop.
 
     Args:
         model: The whole model, without wrappers.
-        statistics: The names of the running statistics that travel with this optimizer's parameters.
+        statistics: The names of the running statistics that are exchanged with this optimizer's parameters.
         process: The node of all processes.
         node: The node of the processes that hold the same parameters.
         before_exchange: Called with this object before it exchanges gradients.
@@ -116,7 +116,7 @@ class OptimizerLoop:
         return any(each.requires_grad and id(each) not in known for group in groups for each in group["params"])
 
     def start(self, state: ProgramState, also: Collection[str] = ()) -> None:
-        """Start the program from the model's parameters; one that runs is stopped first.
+        """Start the program from the model's current parameters; a running program is stopped first.
 
         Args:
             also: The names of parameters that take part even if they are frozen.
@@ -175,15 +175,16 @@ class OptimizerLoop:
             self._coroutine.close()
 
     def _unmark(self) -> None:
+        """Remove the local-gradient marks, so that reading a gradient no longer triggers an exchange."""
         self._marks.unmark([each.grad for group in self.optimizer.param_groups for each in group["params"]])
 
     def store(self, statistics: bool = False) -> None:
-        """Copy the model's parameters to the program's, and on request its running statistics."""
+        """Copy the model's parameters into the program's flat vector, and its running statistics if requested."""
         tensors = [*self._parameters, *(self.find_statistics().values() if statistics else ())]
         torch._foreach_copy_(self._views[: len(tensors)], [get_local(each) for each in tensors])
 
     def _load(self, parameters: bool = True) -> None:
-        """Copy the program's running statistics to the model, and its parameters, except those that stay frozen."""
+        """Copy the program's running statistics and, if requested, its non-frozen parameters into the model."""
         if parameters:
             for parameter, view in zip(self._parameters, self._views, strict=False):
                 if parameter.requires_grad or id(parameter) in self._changed:
@@ -193,7 +194,7 @@ class OptimizerLoop:
             get_local(buffer).copy_(view)
 
     def _advance(self) -> bool:
-        """Run the program to its next request. Return whether it has communicated."""
+        """Run the program until it next requests a gradient or an update; return whether it has communicated."""
         assert self._coroutine is not None
         calls = self._process.progress[1]
         while not isinstance(awaited := self._coroutine.send(None), LoopRequest):
@@ -205,6 +206,7 @@ class OptimizerLoop:
         return self._process.progress[1] != calls
 
     def _mark_gradient(self, parameter: Tensor) -> None:
+        """Mark a newly accumulated gradient as not yet exchanged; runs as a post-accumulate-grad hook."""
         self._marks.mark(parameter.grad)
         self._placeholders.pop(id(parameter), None)
         self._exchanged = False
@@ -215,7 +217,7 @@ class OptimizerLoop:
                 torch.autograd.Variable._execution_engine.queue_callback(self._add_placeholders)
 
     def _add_placeholders(self) -> None:
-        """Give zeros to the parameters that this worker has not used, since other workers may have.
+        """Give zero gradients to the parameters that this worker has not used, since other workers may have used them.
 
         Clipping and a `GradScaler` list the gradients before they read one, and would miss the others.
         """
@@ -231,7 +233,9 @@ class OptimizerLoop:
         return parameter.grad is not None and self._placeholders.get(id(parameter)) is parameter.grad
 
     def _remove_placeholders(self) -> None:
-        """Remove the zeros of parameters that no worker has used, unless the loop has written to them."""
+        """Remove the zero placeholder gradients of parameters that no worker has used, unless the loop modified
+        them.
+        """
         if self._placeholders:
             for parameter in filter(self._has_placeholder, self._parameters):
                 if parameter.grad is not None and not parameter.grad.to_dense().any():
@@ -240,7 +244,7 @@ class OptimizerLoop:
 
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
-        """Pass the gradients to the program; they become those of the next update, or 0 if there is none.
+        """Pass the gradients to the program, and replace them with those for its next update, or with 0 if none is due.
 
         Args:
             is_scaled: Whether a `GradScaler` reads them, which skips the step if they are infinite.
@@ -278,7 +282,7 @@ class OptimizerLoop:
         return not all(finite)
 
     def _flatten_statistics(self) -> Tensor:
-        """Return what the running statistics have lost since the program last saw them, as one vector."""
+        """Return the running statistics' change (old minus new) since the program last saw them, as one vector."""
         flat, before = self.flat, self._views[len(self._parameters) :]
         now = self.find_statistics().values()
         return torch.cat([flat[:0], *((old - new.to(flat)).reshape(-1) for old, new in zip(before, now, strict=True))])
@@ -310,7 +314,7 @@ class OptimizerLoop:
         return set_marks(self.layout, joined, [name for name in missing if name in self.layout.entries])
 
     def _replace_gradients(self, result: Tensor | None) -> None:
-        """Give the parameters the gradients (d,) of the next update, in place for whoever is reading them."""
+        """Write the exchanged gradients (d,) into the parameters' `.grad` in place; zero them if `result` is None."""
         if result is None:
             for parameter in self._parameters:
                 if parameter.grad is not None:

@@ -37,12 +37,12 @@ _FIRST, _OTHERS = 1 << 20, 25 << 20  # bytes of the bucket that is complete firs
 
 @dataclass(frozen=True)
 class Seconds:
-    """Times of the last backward pass.
+    """Timings of the last backward pass, in seconds.
 
     Args:
-        ready: from its first gradient to the last one of each bucket.
-        backward: from its first gradient to its last.
-        waited: from then until the exchanges of all buckets were complete.
+        ready: time from the first gradient until each bucket's last gradient.
+        backward: time from the first gradient to the last.
+        waited: time from the last gradient until the exchanges of all buckets were complete.
     """
 
     ready: tuple[float, ...]
@@ -58,10 +58,10 @@ class Overlap:
     with the gradients.
 
     Args:
-        model: after the backward pass, the `.grad` of its parameters are the averages.
-        node: this process's.
+        model: the model; after the backward pass, the `.grad` of its parameters are the averages.
+        node: this process's node.
         exchange: codec and aggregator, applied to each bucket separately; or a sequence of one exchange per bucket.
-        weights: of the workers in the average, the same on all; they sum to 1. None: equal weights.
+        weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
         bucket_bytes: minimum sizes of the first bucket and of the others.
 
@@ -140,7 +140,7 @@ class Overlap:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Accumulate gradients of the backward passes within without exchanging them, as DDP's `no_sync` does."""
+        """Accumulate gradients locally within this context without exchanging them, like DDP's `no_sync`."""
         self._paused = True
         try:
             yield
@@ -153,6 +153,9 @@ class Overlap:
             handle.remove()
 
     def _hook(self, bucket: Bucket, position: int) -> Callable[[Tensor], None]:
+        """Return the hook that copies a parameter's gradient into its bucket, and starts the exchange once it is
+        full.
+        """
         view = bucket.views[position]
 
         def ready(parameter: Tensor) -> None:
@@ -222,7 +225,7 @@ class Overlap:
         self.node.at_step(self.step)
 
     def _require_no_others(self) -> None:
-        """Refuse parameters that were frozen at the start, and have a gradient now: it would stay this worker's own."""
+        """Raise if a parameter that was frozen at the start now has a gradient, since that would never be averaged."""
         for name, parameter in self._frozen:
             if parameter.requires_grad and parameter.grad is not None:
                 raise QuorateError(
@@ -235,7 +238,7 @@ class RunningStatistics:
     """The buffers of a model that its forward pass changes, averaged during the backward pass.
 
     Args:
-        weight: this worker's, in the average.
+        weight: this worker's weight in the average.
     """
 
     def __init__(self, model: nn.Module, node: ProcessNode, weight: float) -> None:
@@ -249,7 +252,7 @@ class RunningStatistics:
         self._pending: Work[Tensor] | None = None
 
     def start(self) -> None:
-        """Start to average; every worker calls this in every backward pass."""
+        """Start the all-reduce of the changing buffers; every worker calls this in every backward pass."""
         if not self._buffers:
             return
         modes = tuple(module.training for module in self._modules)
@@ -276,7 +279,7 @@ class Bucket:
     """Gradients of some parameters in one flat tensor (d,); the gradient of each parameter is a view of it.
 
     Args:
-        weight: this worker's, in the average.
+        weight: this worker's weight in the average.
     """
 
     def __init__(
@@ -322,8 +325,8 @@ class Bucket:
 def split_state(state: State, layout: Layout) -> dict[str, Tensor]:
     """Return copies of a bucket's codec state by parameter names, so that it fits buckets of other sizes.
 
-    Tensors with one entry per entry of the bucket are split: `residual/NAME` has the shape of the parameter. Others,
-    such as the factors of a power iteration, are kept whole, and fit only a bucket of the same parameters.
+    Tensors with one element per element of the bucket are split: `residual/NAME` has the shape of the parameter. Other
+    tensors, such as the factors of a power iteration, are kept whole, and fit only a bucket of the same parameters.
     """
     pieces: dict[str, Tensor] = {}
     for path, tensor in leaves(state):
@@ -338,7 +341,7 @@ def join_state(state: State, layout: Layout, pieces: Mapping[str, Tensor], *, co
     """Copy the result of `split_state` into a bucket's initial codec state, in place; other pieces are ignored.
 
     Args:
-        complete: refuse missing pieces of split tensors.
+        complete: whether to raise if a piece of a split tensor is missing.
 
     Raises:
         QuorateError: if a piece has another shape, or is missing.
@@ -361,6 +364,9 @@ def join_state(state: State, layout: Layout, pieces: Mapping[str, Tensor], *, co
 
 
 def _whole(path: str, layout: Layout) -> str:
+    """Return the key for a codec state tensor that is saved whole, named after the bucket's first and last
+    parameter.
+    """
     return f"{path}/{layout.places[0][0]}..{layout.places[-1][0]}"
 
 
@@ -380,7 +386,7 @@ def overlapping_exchange(exchange: Exchange) -> Exchange:
 
 
 def bucket_layout(named: Sequence[tuple[str, torch.Size]], dtype: torch.dtype) -> Layout:
-    """Return the layout of parameters, by name and shape, one after another."""
+    """Return the layout that packs the named shapes one after another into a flat tensor."""
     places, offset = [], 0
     for name, shape in named:
         places.append((name, shape, offset))

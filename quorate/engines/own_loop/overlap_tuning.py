@@ -31,16 +31,17 @@ _TRIED_UP_TO = 3.0  # a plan is tried if its predicted time is at most so many t
 
 
 class Tuning:
-    """Chooses a codec for each bucket of an `Overlap`: those of the least lossy plan that is fast.
+    """Chooses a codec for each bucket of an `Overlap`, picking the least lossy plan that is nearly the fastest.
 
     `step()` must follow every `optimizer.step()`, on all workers. It takes next to no time, and has no effect once the
     choice is made, after about `warm_up + 4 * trial` steps. While plans are tried, a bucket that changes to a codec
     without a residual loses its residual.
 
     Args:
-        overlap: its aggregator and its buckets are kept.
+        overlap: the `Overlap` to tune; its aggregator and its buckets are kept.
         candidates: codecs, from the least to the most lossy; see `quorate.exchange.codec_candidates`.
-        fraction: by which a step may be longer than with the fastest plan, or than its computation.
+        fraction: tolerated fraction by which a step may take longer than with the fastest plan, or than its
+            computation.
         warm_up: steps that measure the backward pass, the first of which does not count.
         trial: steps for each plan, in two halves between which the others are tried; two of them do not count.
         link: latency and bandwidth; measured if not given.
@@ -91,7 +92,7 @@ class Tuning:
         self._began = time.perf_counter()
 
     def _costs_of(self, bucket: Bucket) -> tuple[CodecCost | None, ...]:
-        """Measure the cost of each candidate's messages for a bucket; None for those that can't encode it."""
+        """Measure each candidate codec's cost for a bucket; None for codecs that can't encode it."""
         node, costs = self._overlap.node, list[CodecCost | None]()
         drawn = torch.randn(len(bucket.flat), generator=Rand(0).fold("tuning").generator()).to(bucket.flat)
         for name in self.candidates:
@@ -162,12 +163,14 @@ class Tuning:
         return [tuple(row) for row in received.tolist() if row[0] >= 0]
 
     def _use(self, plan: BucketPlan) -> None:
+        """Switch each bucket to the codec that the plan assigns to it."""
         for bucket, index in enumerate(plan):
             if not self.plan or self.plan[bucket] != index:
                 self._overlap.use(bucket, self._exchange(bucket, index))
         self.plan = plan
 
     def _exchange(self, bucket: int, index: int) -> Exchange:
+        """Build a bucket's exchange with the candidate codec at `index`, and the faster collective for it."""
         cost = self._costs[bucket][index]
         assert cost is not None
         collective = direct if cost.travel(self.link)[1] == "direct" else backend
@@ -185,10 +188,11 @@ class Tuning:
         return "\n".join(lines if self._medians else [*lines, f"{self._named(self.plan)}, not settled yet"])
 
     def _named(self, plan: BucketPlan) -> str:
+        """Return a plan's codec names, one per bucket, or a single name if all are the same."""
         names = [self.candidates[index] for index in plan]
         return names[0] if len(set(names)) == 1 else ", ".join(names)
 
 
 def tune(overlap: Overlap, candidates: Sequence[str] = LADDER, *, fraction: float = 0.05) -> Tuning:
-    """Start to tune an `Overlap`; call `step()` of the result after every `optimizer.step()`. See `Tuning`."""
+    """Start tuning an `Overlap`'s codecs; call the result's `step()` after every `optimizer.step()`. See `Tuning`."""
     return Tuning(overlap, candidates, fraction=fraction)

@@ -1,4 +1,4 @@
-"""What a program sees in place of a node, a training and an optimizer when a user's loop does the computing."""
+"""Stand-ins for the node, `Training` and optimizer that a program gets when a user's loop does the computing."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class LoopRequest:
 
 @dataclass
 class ProgramState:
-    """What a program has committed.
+    """The state that a program has last committed.
 
     Args:
         step: The number of steps done.
@@ -56,7 +56,7 @@ class LoopNode:
     Args:
         process: The node of all processes.
         node: The node of the processes that run the program together.
-        state: The state with which the program starts; it takes its defaults for what is missing.
+        state: The state with which the program starts; the program's defaults fill in missing entries.
         donates: Whether the program may overwrite the initial parameters, which saves a copy.
     """
 
@@ -99,6 +99,9 @@ class LoopNode:
         initial, saved = self._training.initial(), self.state
 
         def copy(tensor: Tensor) -> Tensor:
+            """Copy a tensor to the parameters' device; the initial parameters are passed on uncopied once, if
+            donated.
+            """
             if tensor is initial and self._donates:
                 self._donates = False
                 return tensor
@@ -118,7 +121,7 @@ class LoopNode:
 
 
 class _LoopGroup:
-    """The node of some workers, which leaves gradients and updates to the loop."""
+    """A node for a subgroup of workers, which leaves gradients and updates to the user's loop."""
 
     def __init__(self, group: Node, compute: Callable[..., Any]) -> None:
         self._group, self.compute = group, compute
@@ -159,7 +162,7 @@ class LoopTraining:
         return Batch(torch.empty(0, dtype=torch.int64), 0, ("forward", rank, step), self.rand)
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
-        """Take note of the sizes that the workers' batches should have."""
+        """Record the batch size that each worker should get, and return a placeholder batch."""
         self.shares = sizes
         return self.batch(rank, step, 0)
 
@@ -182,20 +185,20 @@ class LoopTraining:
                         value.copy_(mean.reshape(value.shape))
 
     def report(self, text: str) -> None:
-        """Print how the program has chosen to train."""
+        """Print the program's note on its chosen training strategy to standard error."""
         print(text, file=sys.stderr, flush=True)
 
     @property
     def replica_weights(self) -> Sequence[float] | None:
-        """Each worker's share of the samples, as the loop's owner gives them."""
+        """Each worker's fraction of the samples, as given by the user."""
         return self.weights
 
     def relative_weight(self, rank: int) -> float:
-        """Return a worker's weight over the mean weight."""
+        """Return a worker's weight divided by the mean weight."""
         return 1.0 if self.weights is None else self.weights[rank] * len(self.weights)
 
     def with_frozen(self, parameters: Tensor, step: int) -> Tensor:
-        """Return the parameters: the loop freezes layers by itself."""
+        """Return the parameters unchanged, since the user's loop freezes layers itself."""
         return parameters
 
     @property

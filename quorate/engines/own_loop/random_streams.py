@@ -1,4 +1,4 @@
-"""Torch's global generator on the processes of a script that was written for one."""
+"""Manages torch's global random generator across the processes of a script written for a single process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.engines.processes.node import ProcessNode
 
 @contextmanager
 def separate_streams(node: ProcessNode) -> Iterator[None]:
-    """Let processes whose generators are equal draw different numbers within this context; all must enter it.
+    """Reseed processes with identical generator states so that they differ within this context; all must enter it.
 
     They would otherwise shuffle alike, and compute the same batches. Rank 0 keeps its stream. Afterwards all have the
     state of rank 0, so they are equal again. Generators that differ already are left alone.
@@ -35,7 +35,7 @@ def separate_streams(node: ProcessNode) -> Iterator[None]:
 
 @contextmanager
 def use_generator_of_rank_zero(node: ProcessNode) -> Iterator[None]:
-    """Let all processes draw the numbers of rank 0 on the CPU within this context; only its generator advances."""
+    """Make all processes draw rank 0's CPU random numbers within this context; only rank 0's generator advances."""
     state = torch.get_rng_state()
     Replicas(node, node.device).broadcast([state])
     with torch.random.fork_rng(devices=[], enabled=node.rank > 0):

@@ -15,7 +15,7 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: 
 
 
 def compute_checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a number that tells tensors with different bits apart, barring accidents; it is equal on all devices."""
+    """Return a device-independent checksum of the tensors' bits, which detects accidental differences."""
     sums = []
     for tensor in tensors:
         for piece in _flatten(tensor).view(_INTEGERS[tensor.element_size()]).split(_PIECE):
@@ -43,12 +43,12 @@ class Replicas:
         self.node, self._device = node, device
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
-        """Return the numbers of all workers, by rank."""
+        """All-gather a list of integers, and return each worker's list, by rank."""
         own = torch.tensor(numbers, dtype=torch.int64, device=self._device)
         return [each.tolist() for (each,) in self.node.all_gather((own,)).wait()]
 
     def gather_bytes(self, data: bytes) -> list[bytes]:
-        """Return the bytes of all workers, by rank."""
+        """All-gather byte strings of any length, and return each worker's bytes, by rank."""
         lengths = [length for (length,) in self.gather_numbers([len(data)])]
         own = torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8).to(self._device)
         gathered = self.node.all_gather((own,)).wait()
@@ -97,5 +97,6 @@ def _group(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
 
 
 def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Copy consecutive slices of a flat tensor into `tensors`, in place."""
     for tensor, part in zip(tensors, flat.split([each.numel() for each in tensors]), strict=True):
         tensor.copy_(part.view(tensor.shape))

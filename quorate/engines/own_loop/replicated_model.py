@@ -1,4 +1,4 @@
-"""The copies of a model on all workers: how they become equal, for good or for a while."""
+"""Synchronises the copies of a model on all workers, permanently or temporarily."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
 
 
 def require_disjoint(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """Refuse optimizers that share a parameter, or that have none of the model.
+    """Raise if optimizers share a parameter, or if none of them has a parameter of the model.
 
     Raises:
         QuorateError: With the name of the first shared parameter.
@@ -42,9 +42,9 @@ def require_disjoint(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
 
 
 def assign_statistics(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[list[str]]:
-    """Return for each optimizer the names of the running statistics that travel with its parameters.
+    """Return for each optimizer the names of the running statistics that are exchanged with its parameters.
 
-    Statistics go to the optimizer of the smallest module around them that has parameters in any.
+    A statistic is assigned to the optimizer of the innermost enclosing module that has optimized parameters.
     """
     owners = {id(each): number for number, optimizer in enumerate(optimizers) for each in _list_parameters(optimizer)}
     assigned: list[list[str]] = [[] for _ in optimizers]
@@ -77,7 +77,7 @@ class ReplicatedModel:
 
     @property
     def shows_average(self) -> bool:
-        """Whether the model holds the average only for a while."""
+        """Whether the model temporarily holds the workers' average, within `show_average`."""
         return self._depth > 0
 
     def find_buffers(self) -> dict[str, Tensor]:
@@ -92,7 +92,7 @@ class ReplicatedModel:
         }
 
     def _group_by_holders(self, tensors: Sequence[Tensor]) -> list[tuple[Replicas, list[Tensor]]]:
-        """Return this process's parts of tensors, by the processes that have copies of them."""
+        """Return the tensors' local parts, grouped by the processes that hold copies: sharded ones, then the others."""
         unique = {id(each): each for each in tensors}.values()
         return [
             (self.replicas, [get_local(each) for each in unique if is_sharded(each)]),
@@ -100,6 +100,7 @@ class ReplicatedModel:
         ]
 
     def _list_optimized(self) -> list[Tensor]:
+        """Return the parameters of all optimizers."""
         return [each for optimizer in self._optimizers for each in _list_parameters(optimizer)]
 
     def find_unoptimized(self) -> list[str]:
@@ -135,7 +136,7 @@ class ReplicatedModel:
 
     @contextmanager
     def show_average(self, weight: float | None) -> Iterator[None]:
-        """Let the model hold the average within this context."""
+        """Load the workers' average into the model within this context, and restore the local values afterwards."""
         own_values: list[tuple[Tensor, Tensor]] = []
         before = self._own_values
         self._depth += 1
@@ -150,10 +151,11 @@ class ReplicatedModel:
                 tensor.copy_(value)
 
     def get_own_value(self, tensor: Tensor) -> Tensor:
-        """Return this process's own part of a tensor, also while the model shows the average."""
+        """Return this process's local, unaveraged part of a tensor, even within `show_average`."""
         local = get_local(tensor)
         return self._own_values.get(_locate(local), local)
 
 
 def _locate(tensor: Tensor) -> tuple[int, int]:
+    """Return a key that identifies a tensor's memory: its data pointer and number of elements."""
     return tensor.data_ptr(), tensor.numel()

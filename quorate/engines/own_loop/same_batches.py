@@ -31,7 +31,7 @@ class _Hook:
 
 
 class FirstBatch:
-    """Watches a model until its first step. Its inputs are compared, and its gradients if `forward` is not called.
+    """Records a model's first inputs, or else its gradients, to detect that all workers compute the same batch.
 
     Args:
         on_ddp: Called with a `DistributedDataParallel` that calls the model.
@@ -47,6 +47,7 @@ class FirstBatch:
             )
 
     def _record(self, inputs: Any) -> None:
+        """Record a checksum of the model's inputs, and report a `DistributedDataParallel` that is calling the model."""
         if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
             self._on_ddp(wrapper)
         tensors = [each for each in tree_leaves(inputs) if type(each) is Tensor]
@@ -55,7 +56,7 @@ class FirstBatch:
                 self._inputs.append(compute_checksum(tensors))
 
     def close(self) -> None:
-        """Stop watching."""
+        """Remove the forward hook from the model."""
         if self._handle is not None:
             self._handle.remove()
 
@@ -69,6 +70,6 @@ class FirstBatch:
         if len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found):
             warn(
                 everyone,
-                f"all {len(found)} processes have computed the same first batch, so they do the work of one;"
+                f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
                 " iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`",
             )

@@ -30,7 +30,7 @@ def get_local(tensor: Tensor) -> Tensor:
 
 
 def reshard(model: nn.Module) -> None:
-    """Drop the whole parameters that FSDP2 keeps after a forward pass, so that the next one reads the shards."""
+    """Free the unsharded parameters that FSDP2 keeps after a forward pass, so that the next pass reads the shards."""
     for module in model.modules():
         if any(each.__name__ == "FSDPModule" for each in type(module).__mro__):
             module.reshard()  # type: ignore[operator]

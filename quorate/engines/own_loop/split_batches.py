@@ -24,7 +24,7 @@ _KEPT = (
     *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
     "prefetch_factor",
 )
-"""Settings of a loader that its parts have, too."""
+"""The `DataLoader` settings that are copied to each process's own loader."""
 ACTIVE: ContextVar[tuple[tuple[ProcessNode, DistributedLoop], ...]] = ContextVar("active", default=())
 """The loops of the `quorate.distributed` contexts that are open, each with its node."""
 
@@ -66,7 +66,7 @@ def _count_processes(sampler: DistributedSampler[Any]) -> int:
 
 
 class _SplitLoader:
-    """Parts of a loader's batches. Outside a loop, it yields the whole batches."""
+    """Wraps a loader to yield this process's part of each batch; outside a distributed loop, the whole batches."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
@@ -92,6 +92,7 @@ class _SplitLoader:
         (seed, batches), sizes = self._draw_batches(node), deque[Sequence[int]]()
 
         def list_own_samples() -> Iterator[list[Any]]:
+            """Yield this rank's sample indices for each batch, and record how the batch was divided."""
             for batch in batches:
                 sizes.append(_divide(len(batch), loops[-1].shares))
                 first = sum(sizes[-1][: node.rank])
@@ -106,7 +107,9 @@ class _SplitLoader:
             yield each
 
     def _draw_batches(self, node: ProcessNode) -> tuple[int, list[list[Any]]]:
-        """Return the seed of the loader's workers, and the samples of each batch in the next pass, equal on all."""
+        """Return the seed for the loader's workers and each batch's sample indices for the next epoch, equal on all
+        ranks.
+        """
         loader = self._loader
         assert loader.batch_sampler is not None
         with use_generator_of_rank_zero(node):  # the draws of a `DataLoader`, in its order
@@ -131,6 +134,6 @@ def _list_rank_batches(rank: int, batch_sampler: BatchSampler) -> list[list[int]
 
 
 def _divide(total: int, shares: Sequence[int]) -> list[int]:
-    """Divide samples in proportion to shares."""
+    """Split `total` samples into integer counts in proportion to `shares`."""
     ends = [round(total * each / sum(shares)) for each in accumulate(shares)]
     return [end - start for start, end in pairwise([0, *ends])]

@@ -27,7 +27,9 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 
 _COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
-"""Numbers the comparisons of steps. Each node begins anew, because an error may leave the processes' counts unequal."""
+"""A counter of step-count comparisons for each node; per node, because an error may leave the processes' counters
+unequal.
+"""
 
 
 class DistributedLoop:
@@ -102,7 +104,7 @@ class DistributedLoop:
 
     @property
     def steps(self) -> int:
-        """The number of gradients that have been exchanged, of the optimizer that has had most."""
+        """The number of gradients that have been exchanged; the maximum over all optimizers."""
         return max(loop.steps for loop in self._loops)
 
     @property
@@ -116,7 +118,7 @@ class DistributedLoop:
         return (None if self.is_sharded else self._loops[0].training.shares) or [1] * self._node.size
 
     def divided(self, sizes: Sequence[int]) -> None:
-        """Weight the workers by their samples of the batch that the loop gets now.
+        """Weight each worker by its number of samples in the current batch.
 
         Args:
             sizes: The numbers of samples, by rank.
@@ -163,7 +165,7 @@ class DistributedLoop:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Let the model hold the average of all workers within this context, for validation or export.
+        """Load the average of all workers into the model within this context, for validation or export.
 
         All processes must enter it. Afterwards, each has its own parameters again, so the training does not change.
         """
@@ -176,10 +178,10 @@ class DistributedLoop:
 
     @contextmanager
     def checkpoint(self) -> Iterator[None]:
-        """Like `averaged`; besides, `state_dict()` of the optimizer and of the loop hold the state of all processes.
+        """Like `averaged`, and the optimizer's and the loop's `state_dict()` also include the state of all processes.
 
-        So a checkpoint that one process writes within this context resumes the training exactly. With a sharded model,
-        each process keeps its state to itself.
+        So a checkpoint that one process writes within this context resumes training exactly. With a sharded model, each
+        process's state stays local.
         """
         if self._has_ended:
             yield
@@ -211,15 +213,20 @@ class DistributedLoop:
 
     @property
     def _weight(self) -> float | None:
+        """This worker's weight in averages; None for equal weights."""
         weights = self._loops[0].training.weights
         return None if weights is None else weights[self._model.replicas.node.rank]
 
     def _silence(self, wrapper: DistributedDataParallel) -> None:
+        """Keep a `DistributedDataParallel` wrapper from communicating until the loop ends."""
         if wrapper not in self._silenced:
             self._silenced.append(wrapper)
             self._cleanup.enter_context(silence_ddp(wrapper))
 
     def _prepare_exchange(self, loop: OptimizerLoop) -> None:
+        """Run the checks before a gradient exchange, and restart the program if new parameters have become
+        trainable.
+        """
         if self._model.shows_average:
             raise QuorateError(
                 "the loop has made a step within `loop.averaged()` or `loop.checkpoint()`, which would be undone",
@@ -256,7 +263,7 @@ class DistributedLoop:
         loop.start(ProgramState(loop.node.state.step if loop.name != "auto" else 0), tuple(loop.trained))
 
     def _meet(self, what: str) -> None:
-        """Refuse to go on while another worker is still in a step: its gradient would meet the parameters."""
+        """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
         for loop in self._loops:
             loop.finish_step()
         own = sum(loop.steps for loop in self._loops)
@@ -297,4 +304,4 @@ class DistributedLoop:
 
 
 Driven = DistributedLoop
-"""The name under which earlier versions had it; it stays valid."""
+"""The name of `DistributedLoop` in earlier versions; it stays valid."""

@@ -32,10 +32,10 @@ def unwrap_model(model: nn.Module) -> nn.Module:
 
 
 def unwrap_optimizers(given: Any) -> list[Optimizer]:
-    """Return the optimizers that do the steps, from one optimizer or a list of them.
+    """Return the underlying PyTorch optimizers, given one optimizer or a list, possibly inside framework wrappers.
 
     Raises:
-        QuorateError: If one is no optimizer of PyTorch, or one that the workers can't use.
+        QuorateError: If one is not a PyTorch optimizer, or is one that the workers can't use.
     """
     found = [_unwrap_optimizer(each) for each in (given if isinstance(given, Sequence) else [given])]
     if not found:
@@ -59,7 +59,7 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
         )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         raise QuorateError(
-            f"`{type(optimizer).__name__}` is no `torch.optim.Optimizer`, and wraps none",
+            f"`{type(optimizer).__name__}` is not a `torch.optim.Optimizer`, and does not wrap one",
             "pass the optimizer of the loop, or a list of its optimizers",
         )
     return optimizer  # type: ignore[no-any-return]

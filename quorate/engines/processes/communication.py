@@ -55,7 +55,7 @@ _CHECK_INTERVAL = 1.0  # seconds of waiting for a message after which a rank che
 
 
 class Worker(Node, WaitingWorker, Protocol):
-    """What communication needs of a worker's node for all ranks."""
+    """The interface that `Communication` needs from a worker's top-level (all-ranks) node."""
 
     device: torch.device
     timeout: float
@@ -65,7 +65,7 @@ class Worker(Node, WaitingWorker, Protocol):
     pads_ragged: bool
     """Whether ragged messages are gathered over the process group, padded."""
     message_timeout: timedelta | None
-    """For messages of two workers over the process group; None for that with which it was initialised."""
+    """The timeout for point-to-point messages over the process group; None for the group's default."""
 
     @property
     def store(self) -> Store:
@@ -79,7 +79,7 @@ class Worker(Node, WaitingWorker, Protocol):
         """Run deferred computations, then let the worker's other coroutines run while this one waits."""
 
     def count_call(self) -> None:
-        """Count a call of communication, by which heartbeats show whether a rank is late."""
+        """Count a communication call; heartbeats carry this count, to show whether a rank is late."""
 
     def start_call(
         self,
@@ -92,18 +92,18 @@ class Worker(Node, WaitingWorker, Protocol):
         """Start a call on a process group.
 
         Args:
-            what: names the call in errors.
-            begin: starts it; returns torch's work.
-            finish: returns the result, from torch's work.
-            record: adds it to the trace, given the time at which it started.
+            what: name of the call, for error messages.
+            begin: starts the call, and returns torch's work handle.
+            finish: returns the result, given torch's work handle.
+            record: adds the call to the trace, given the time at which it started.
             members: the ranks that take part; None for all.
         """
 
     def connections(self) -> PeerConnections:
-        """Return the connections to all other workers, one by one.
+        """Return the point-to-point connections to all other workers.
 
         Raises:
-            RunError: if there can't be any.
+            RunError: if such connections are not possible.
         """
 
     def check_peers(self, connections: PeerConnections) -> None:
@@ -121,22 +121,22 @@ class Worker(Node, WaitingWorker, Protocol):
         """Return the error of a failed call, which names the ranks that have failed or are late."""
 
     def connect_group(self, connect: Callable[[], T]) -> T:
-        """Connect the process group of some ranks, on a thread of its own; return what the function returns."""
+        """Call `connect`, which connects a subgroup's process group on its own thread, and return its result."""
 
     def require_alive(self, ranks: Sequence[int]) -> None:
-        """Raise an error that names those of the ranks that have failed, or whose programs have ended."""
+        """Raise an error if any of the ranks has failed, or its program has ended."""
 
     def require_running(self, ranks: Sequence[int]) -> None:
-        """Raise an error that names those of the ranks that have failed."""
+        """Raise an error if any of the ranks has failed."""
 
 
 class Communication:
-    """The communication of a worker's node, or of one for a group.
+    """Mixin that implements messages and collectives, for a worker's node or a group node.
 
     Args:
-        worker: the node for all ranks.
-        members: the ranks by their numbers in the whole run; this object numbers them in this order, from 0.
-        tag_offset: is added to the tags of messages on connections of two workers; all groups share these.
+        worker: the worker's top-level node, which spans all ranks.
+        members: global ranks of the members; this object numbers them in this order, from 0.
+        tag_offset: offset added to the tags of messages on point-to-point connections, which all groups share.
     """
 
     rank: int
@@ -156,7 +156,7 @@ class Communication:
         return None
 
     def _departure(self, departed: Departed) -> Departed:
-        """Return the departure of a rank of the whole run as this node's caller numbers it."""
+        """Translate the global rank in a `Departed` error into this node's own numbering."""
         return departed
 
     # Messages between two workers: of tag 0 over the process group, of other tags over a connection of their own.
@@ -212,11 +212,12 @@ class Communication:
         )
 
     def _check_of(self, peer: int | None) -> Callable[[], None]:
-        """Return a function that raises an error if a peer has failed or, for None, any of them."""
+        """Return a function that raises an error if `peer` has failed, or if any peer has when `peer` is None."""
         peers = [rank for rank in range(self.size) if rank != self.rank] if peer is None else [peer]
         return partial(self._worker.require_running, [self._members[each] for each in peers])
 
     def _name(self, src: int | None) -> str:
+        """Return "rank N" with the sender's global rank, or "any rank", for error messages."""
         return "any rank" if src is None else f"rank {self._members[src]}"
 
     def _receive_from_itself(self) -> tuple[int, Message]:
@@ -291,7 +292,7 @@ class Communication:
 
     @property
     def _through_memory(self) -> bool:
-        """Whether this rank is on a GPU, and others are not: then gloo needs tensors in the machine's memory."""
+        """Whether this rank is on a GPU while others are not, so that gloo needs its tensors in host memory."""
         return self._worker.device.type == "cuda" and not self.between_gpus
 
     def all_reduce(self, tensor: Tensor, scale: float = 1.0) -> Work[Tensor]:
@@ -316,17 +317,17 @@ class Communication:
         return self._awaitable(work, tensor.device)
 
     def zeros(self, numel: int, like: Tensor) -> Tensor:
-        """Return a tensor (numel,) from which all-reduces are the fastest.
+        """Return a zero tensor (numel,) that is fastest to all-reduce: in shared memory, if that is in use.
 
         Args:
-            like: of its dtype and device.
+            like: a tensor with the desired dtype and device.
         """
         if self._memory is not None and like.device.type == "cpu" and like.dtype in SUMMED and numel:
             return self._memory.zeros(numel, like.dtype)
         return torch.zeros(numel, dtype=like.dtype, device=like.device)
 
     def all_gather(self, message: Message, like: Message | None = None) -> Work[list[Message]]:
-        """Gather over the process group, which takes messages of equal size, or over connections of two workers."""
+        """All-gather a message over the process group, which needs equal sizes, or over point-to-point connections."""
         if self._through_memory and any(each.is_cuda for each in message):
             work = self.all_gather(in_memory(message), None if like is None else without_memory(like))
             return Work(lambda: [to_device(each, self._worker.device) for each in work.wait()], lambda: _block(work))
@@ -352,10 +353,10 @@ class Communication:
         )
 
     def all_to_all(self, messages: Sequence[Message], like: Sequence[Message]) -> Work[list[Message]]:
-        """Send a message to each worker, and return those of all workers to this one, in one call of the process group.
+        """Send one message to each worker, and return each worker's message to this one, in one collective call.
 
         Args:
-            messages: by rank; they may have no tensors.
+            messages: the message for each rank; a message may have no tensors.
             like: tensors of the shapes and dtypes that are expected from each rank; this one's own message is returned.
         """
         device = self._worker.device
@@ -380,20 +381,24 @@ class Communication:
         )
 
     def _awaitable(self, work: Any, device: torch.device) -> Any:
-        """Return torch's work for tensors on a device as an object whose `wait` blocks until it is complete."""
+        """Wrap torch's work handle so that `wait` blocks until the call is complete, on GPUs too."""
         if device.type != "cuda":
             return work
         return GpuCollective(work, partial(self._worker.require_running, self._members))
 
     def _as_sent_to_peers(self, message: Message, like: Message | None) -> Ragged | None:
-        """Return a message as it travels over connections of two workers; None if the process group carries it."""
+        """Convert a message for an all-gather over point-to-point connections; None if the process group must carry
+        it.
+        """
         if isinstance(message, Ragged):
             return message
         connected = like is not None and self.supports_point_to_point and self.size <= MAX_FULL_MESH
         return as_ragged(message) if connected else None
 
     def _gather_from_peers(self, message: Ragged, like: Message | None) -> Work[list[Message]]:
-        """Every rank sends to every other; the messages of a peer belong to the gathers in the order of their start."""
+        """All-gather by sending to every other rank directly; gathers complete in the order in which they were
+        started.
+        """
         device, others = message[0].device, [rank for rank in range(self.size) if rank != self.rank]
         expected = like if like is not None else Ragged(tensor[:0] for tensor in message)
         receives = {rank: self._receive_from_peer(rank, expected, GATHER_TAG) for rank in others}
@@ -415,7 +420,7 @@ class Communication:
         return Work(lambda: [gathered[rank] for rank in range(self.size)], partial(self._gathers.wait, number))
 
     def _count(self, size: int, messages: int) -> None:
-        """Add a collective's bytes and messages to the trace, as those of a ring."""
+        """Add a collective's bytes and messages to the trace, counted as for a ring algorithm."""
         if self.size > 1:
             trace, rank = self._worker.trace, self._worker.rank
             trace.sent_bytes[rank] += size

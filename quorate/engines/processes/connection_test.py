@@ -18,15 +18,15 @@ _POLL = 0.02  # seconds between two reads of the store
 
 
 def require_connections(store: Store, rank: int, size: int, host: str, timeout: float) -> None:
-    """Refuse a cluster in which two machines can't connect; every rank calls this.
+    """Check that all pairs of machines can connect, and raise otherwise; every rank calls this.
 
     Args:
-        store: for this attempt only.
+        store: a store that is used for this attempt only.
         host: this machine's name.
         timeout: seconds to wait for the other ranks.
 
     Raises:
-        RunError: on all ranks, naming each such pair, or the ranks that have not come.
+        RunError: on all ranks; it names each pair that can't connect, or the ranks that have not joined.
     """
     until, keys = time.monotonic() + timeout, [f"endpoint/{each}" for each in range(size)]
 

@@ -45,7 +45,7 @@ class Work(Generic[T]):
 
 
 def completed(result: T) -> Work[T]:
-    """Return a future that has its result already."""
+    """Return a `Work` that is already complete with this result."""
     work = Work(lambda: result)
     work.wait()
     return work
@@ -60,7 +60,7 @@ class OrderedCompletion:
         self._error: Exception | None = None
 
     def add(self, complete: Callable[[], None]) -> int:
-        """Add a call by the function that completes it; return its number."""
+        """Register a call through the function that completes it; return the call's number for `wait`."""
         self._pending.append(complete)
         self._started += 1
         return self._started
@@ -120,6 +120,7 @@ class StartedCoroutine(Generic[T]):
             self._run(lambda: self._coroutine.send(None))
 
     def _run(self, resume: Callable[[], Work[Any]]) -> None:
+        """Advance the coroutine with `resume`, and store the next awaited future or the final result."""
         try:
             self._awaited = resume()
         except StopIteration as stop:
@@ -160,7 +161,7 @@ class CoroutineThreads:
 
     @contextmanager
     def released(self) -> Iterator[None]:
-        """Let other coroutines run within this context."""
+        """Release the scheduling lock within this context, so that other coroutines can run."""
         lock = self._lock
         if lock is None:
             yield
@@ -172,10 +173,13 @@ class CoroutineThreads:
             lock.acquire()
 
     def defer(self, run: Callable[[], T]) -> Work[T]:
-        """Compute when the result is awaited, or before this coroutine waits for anything else, in order."""
+        """Queue a computation, to run in order when its result is awaited, or before this coroutine waits for
+        anything.
+        """
         queue = self._deferred.queue
 
         def in_order() -> T:
+            """Run the computations that were deferred earlier, and then this one."""
             while queue[0] is not work:
                 queue[0].wait()
             queue.popleft()

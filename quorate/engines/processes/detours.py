@@ -1,7 +1,7 @@
-"""Detours of gloo's connections, where two machines can't meet: see `quorate.engines.hosts.relay`.
+"""Reroutes gloo's connections between machines that can't connect directly: see `quorate.engines.hosts.relay`.
 
-gloo's workers find one another by addresses in a store. A worker that would have to connect to a machine out of its
-reach reads there, in place of its address, that of a port of this machine which leads to it.
+gloo's workers find one another through addresses in a store. If a worker would have to connect to an unreachable
+machine, the store returns the address of a local port instead, which forwards to that machine.
 
 Source: gloo, `gloo/rendezvous/context.cc` (what is stored) and `gloo/transport/tcp/pair.cc` (of two workers, the one
 with the larger address connects).
@@ -26,7 +26,7 @@ _kept: list[Store] = []  # C++ holds only its half of an object
 
 
 def detoured(store: Store) -> Store:
-    """Return a store for a process group of gloo; without detours, it is the given one."""
+    """Wrap a gloo rendezvous store so that unreachable machines are relayed; return it unchanged if none are."""
     if VARIABLE not in os.environ:
         return store
     found = _Detoured(store, json.loads(os.environ[VARIABLE]))
@@ -35,7 +35,7 @@ def detoured(store: Store) -> Store:
 
 
 class _Detoured(Store):
-    """A store in which addresses out of reach are replaced."""
+    """A store that replaces the addresses of unreachable machines with local relay ports."""
 
     def __init__(self, store: Store, facts: dict[str, Any]) -> None:
         super().__init__()
@@ -49,7 +49,10 @@ class _Detoured(Store):
         return [self.get(key) for key in keys]
 
     def _replaced(self, value: bytes) -> bytes:
-        """Replace the address in what gloo stores: the length of a name, the name, the size of an address, and that."""
+        """Replace an unreachable machine's address in a gloo store value with a local relay port.
+
+        The value holds the length of a name, the name, the size of an address, and the address.
+        """
         start = 16 + int.from_bytes(value[:8], "little")
         if len(value) < start + _ADDRESS.size or value[start - 8 : start] != (136).to_bytes(8, "little"):
             return value
@@ -63,7 +66,7 @@ class _Detoured(Store):
             try:
                 self._ports[to] = opened(("127.0.0.1", self._facts["relay"]), self._facts["token"], to)
             except (OSError, ValueError) as error:
-                raise RunError(f"there is no detour to {to[0]}: {error}") from error
+                raise RunError(f"can't open a relayed connection to {to[0]}: {error}") from error
         # 0.0.0.0 is this machine, and smaller than its address, so that this worker connects.
         here = _ADDRESS.pack(family, socket.htons(self._ports[to]), bytes(4))
         return value[:start] + here + value[start + _ADDRESS.size :]

@@ -34,7 +34,7 @@ class Payload(NamedTuple):
     """Tensors of a message that are sent together after its header.
 
     Args:
-        indices: of these tensors in the message.
+        indices: positions of these tensors in the message.
         size: bytes that are sent.
         buffer_size: bytes of the receiver's buffer.
     """
@@ -45,11 +45,11 @@ class Payload(NamedTuple):
 
 
 class Framing(NamedTuple):
-    """How a message is divided.
+    """The division of a message's tensors between its header and its payloads.
 
     Args:
         in_header: indices of the tensors that the header holds.
-        payloads: of all other tensors.
+        payloads: the payloads that hold all other tensors.
     """
 
     in_header: tuple[int, ...]
@@ -60,7 +60,7 @@ class Header:
     """The header of a message, in memory that gloo may write to.
 
     Args:
-        payloads: for whose sizes there is room; a header to receive into needs the default.
+        payloads: number of payload sizes to reserve room for; a header for receiving needs the default.
     """
 
     def __init__(self, payloads: int = _SIZES) -> None:
@@ -80,19 +80,19 @@ class Header:
         return struct.unpack_from(f"<{count}q", self._bytes, _SIZES_AT + 8) if 0 <= count <= _SIZES else None
 
     def write(self, tag: int, signature: int = 0, rows: Sequence[int] = (), buffer_sizes: Sequence[int] = ()) -> None:
-        """Write all but the tensors."""
+        """Write the header's metadata: tag, type signature, numbers of rows and buffer sizes, but not the tensors."""
         _NUMBERS.pack_into(self._bytes, 0, tag, signature, *rows, *[0] * (RAGGED_TENSORS - len(rows)))
         announced = buffer_sizes if len(buffer_sizes) <= _SIZES else ()
         struct.pack_into(f"<{1 + len(announced)}q", self._bytes, _SIZES_AT, len(buffer_sizes), *announced)
 
 
 def shapes_of(message: Message) -> Shapes:
-    """Return dtypes and shapes."""
+    """Return the dtype and shape of each tensor of a message."""
     return tuple((tensor.dtype, tensor.shape) for tensor in message)
 
 
 def framing_of(shapes: Shapes, *, ragged: bool) -> Framing:
-    """Return how messages of these dtypes and shapes are divided."""
+    """Decide which tensors of a message with these dtypes and shapes go into the header, and which into payloads."""
     sizes = [_size(*each) for each in shapes]
     small = tuple(index for index, size in enumerate(sizes) if size < _LARGE)
     groups: list[tuple[int, ...]] = [(index,) for index, size in enumerate(sizes) if size >= _LARGE]
@@ -141,12 +141,12 @@ def _bytes(tensor: Tensor) -> Tensor:
 def decode(
     header: Header, received: Iterable[tuple[Payload, Tensor]], in_header: tuple[int, ...], shapes: Shapes
 ) -> list[Tensor]:
-    """Return a message's tensors; the large ones share the memory of their payloads.
+    """Decode a message's tensors from its header and payloads; large tensors share their payload's memory.
 
     Args:
         received: payloads with their buffers, which may be longer than what was sent.
         in_header: indices of the tensors that the header holds.
-        shapes: of the message.
+        shapes: dtype and shape of each tensor of the message.
     """
     tensors = [torch.Tensor()] * len(shapes)
     _copy_out(tensors, in_header, header.content, shapes)
@@ -160,6 +160,7 @@ def decode(
 
 
 def _copy_out(tensors: list[Tensor], indices: tuple[int, ...], content: memoryview, shapes: Shapes) -> None:
+    """Copy the tensors with the given indices out of consecutive bytes of `content`, into the list `tensors`."""
     offset = 0
     for index in indices:
         dtype, shape = shapes[index]
@@ -196,7 +197,7 @@ def announced_framing(rows: Sequence[int], like: Message, src: int) -> tuple[Sha
 
 
 def template(like: Message, other: Message | None = None) -> Message:
-    """Return tensors without memory of a message's dtypes and shapes.
+    """Return meta tensors with a message's dtypes and shapes.
 
     Args:
         other: the template of another ragged message; the larger limit of rows is then taken for each tensor.
@@ -213,7 +214,7 @@ def template(like: Message, other: Message | None = None) -> Message:
 
 
 def covers(known: Message, like: Message) -> bool:
-    """Return whether a template admits all messages that another one, of the same type signature, admits."""
+    """Return whether template `known` accepts every message that `like`, of the same type signature, accepts."""
     if not isinstance(known, Ragged):
         return True
     return all(not len(a) or 0 < len(b) <= len(a) for a, b in zip(known, like, strict=True))
@@ -225,7 +226,7 @@ def within_limits(rows: Sequence[int], like: Message) -> bool:
 
 
 def require_expected(src: int, message: Message, like: Message) -> None:
-    """Refuse a message whose dtypes or shapes are not those expected, or that has too many rows.
+    """Raise if a message's dtypes or shapes are not the expected ones, or it has too many rows.
 
     Raises:
         QuorateError: naming the sender, and the expected message.
@@ -242,7 +243,7 @@ def require_expected(src: int, message: Message, like: Message) -> None:
 
 
 def unexpected_message(src: int, message: Message | None, like: Message) -> QuorateError:
-    """Return the error for a message of other dtypes or shapes; None for one of which only the header is known."""
+    """Build the error for a message with unexpected dtypes or shapes; `message` is None if only its header is known."""
     received = "other shapes or dtypes" if message is None else described(message)
     return QuorateError(f"expected {described(like)} from rank {src}, but received {received}")
 

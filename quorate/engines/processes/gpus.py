@@ -1,7 +1,7 @@
-"""What runs on GPUs need besides those on the CPU: a GPU for each rank, and NCCL's collectives without its hangs.
+"""GPU support for real workers: a GPU for each rank, and NCCL collectives that don't hang when a rank is lost.
 
 NCCL's calls return before the GPU has done them, and a rank that is lost never ends them. So this process waits for
-each result itself, and looks meanwhile whether all ranks are there. By default, torch would kill the process when the
+each result itself, and checks meanwhile that all ranks are alive. By default, torch would kill the process when the
 timeout is over (`TORCH_NCCL_ASYNC_ERROR_HANDLING` in torch's documentation).
 
 Messages of two ranks don't use NCCL, which runs them one after the other: two ranks that send first, or receive first,
@@ -33,10 +33,10 @@ _LONGEST_PAUSE = 1e-3  # seconds between two looks at a collective
 
 
 def choose_gpu(rank: int) -> torch.device:
-    """Make one of the GPUs that this process sees the current one: its own, if there is one for each of the machine.
+    """Select and return the CUDA device `LOCAL_RANK` modulo the number of GPUs.
 
     Raises:
-        RunError: if there is none.
+        RunError: if torch finds no GPU.
     """
     if not torch.cuda.is_available():
         raise RunError(
@@ -48,7 +48,7 @@ def choose_gpu(rank: int) -> torch.device:
 
 
 def own_device(asked: str, rank: int) -> torch.device:
-    """Return where this process computes, and make its GPU the current one if it has one.
+    """Return the device on which this process computes, and make it the current CUDA device if it is a GPU.
 
     Args:
         asked: "cpu", "cuda", or "auto": a GPU if the machine has one for this process.
@@ -62,7 +62,7 @@ def own_device(asked: str, rank: int) -> torch.device:
 
 
 def claim_gpu(device: torch.device, rank: int, store: Store) -> None:
-    """Refuse a GPU that another rank uses, too, which NCCL can't.
+    """Register this rank's GPU in the store, and raise if another rank uses it too, which NCCL does not support.
 
     Raises:
         RunError: naming both ranks.
@@ -72,31 +72,31 @@ def claim_gpu(device: torch.device, rank: int, store: Store) -> None:
     if first != str(rank):
         raise RunError(
             f"ranks {first} and {rank} would share a GPU, but NCCL needs one for each worker",
-            f'{torch.cuda.device_count()} workers on this machine, or device = "cpu" in [processes]',
+            f'run at most {torch.cuda.device_count()} workers on this machine, or set device = "cpu" in [processes]',
         )
 
 
 def use_own_timeouts() -> None:
-    """Have errors of NCCL raised where this process waits, instead of killing it; to be called before it is started."""
+    """Make NCCL errors raise where this process waits, instead of killing it; call this before NCCL starts."""
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")
 
 
 class GpuCollective:
-    """A collective that GPUs carry out.
+    """A running NCCL collective whose `wait` also checks that the other ranks are alive.
 
     Args:
-        work: torch's.
-        check: raises an error if a rank has failed that takes part.
+        work: torch's work handle.
+        check: raises an error if a participating rank has failed.
     """
 
     def __init__(self, work: Any, check: Callable[[], None]) -> None:
         self._work, self._check = work, check
 
     def wait(self) -> None:
-        """Block until the result is there.
+        """Block until the collective is complete.
 
         Raises:
-            RuntimeError: of `check`, or if NCCL has failed or timed out.
+            RuntimeError: if `check` raises, or NCCL has failed or timed out.
         """
         began = checked = time.monotonic()
         while not self._work.is_completed():
@@ -109,13 +109,13 @@ class GpuCollective:
 
 
 def all_on_gpus(device: torch.device, rank: int, size: int, store: Store) -> bool:
-    """Return whether all ranks compute on GPUs; each calls this."""
+    """Return whether all ranks compute on GPUs; every rank must call this."""
     store.set(f"device/{rank}", device.type)
     return all(store.get(f"device/{each}") == b"cuda" for each in range(size))
 
 
 def in_memory(message: Message) -> Message:
-    """Return a message whose tensors are in the machine's memory, from where gloo sends them."""
+    """Return the message with its tensors in host memory, from which gloo sends them."""
     return type(message)(each.cpu() for each in message)
 
 
@@ -125,12 +125,12 @@ def to_device(message: Message, device: torch.device) -> Message:
 
 
 def without_memory(message: Message) -> Message:
-    """Return tensors without memory, which describe a message."""
+    """Return the message as meta tensors, which keep only shapes and dtypes."""
     return type(message)(each.to("meta") for each in message)
 
 
 def where_expected(message: Message, like: Message) -> Message:
-    """Return a received message with each tensor on the device where it is expected."""
+    """Move each tensor of a received message to the GPU of its counterpart in `like`, if that is on one."""
     return type(message)(
         each.to(expected.device) if expected.is_cuda else each for each, expected in zip(message, like, strict=True)
     )
@@ -140,7 +140,7 @@ def destroy_process_group(*, failed: bool = False) -> None:
     """Destroy the default process group, if there is one.
 
     Args:
-        failed: after an error, NCCL does not wait for calls that other ranks may never join.
+        failed: whether an error has occurred; NCCL then aborts instead of waiting for calls that others may never join.
     """
     one_machine.end()
     if not dist.is_initialized():

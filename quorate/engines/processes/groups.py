@@ -30,7 +30,7 @@ _CHECK_INTERVAL = 0.5  # seconds of waiting for the other members after which a 
 
 
 class ProcessGroupNode(Communication, GroupNode):
-    """A member of a group; see `Communication`."""
+    """A worker's node for communication within a group of ranks; see `Communication`."""
 
     def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
         GroupNode.__init__(self, worker, ranks)
@@ -57,15 +57,15 @@ class ProcessGroupNode(Communication, GroupNode):
 
 
 class GroupBackends:
-    """The process group of some ranks: gloo for tensors on the CPU and, on GPUs, NCCL for those there.
+    """The backends of a group of ranks: gloo for CPU tensors and, on GPUs, NCCL for CUDA tensors.
 
     Args:
         ranks: the members.
         rank: this process's number among them.
         store: shared by all ranks.
-        timeout: seconds in which all members must call `among`, and of later calls.
+        timeout: seconds within which all members must call `among`; also the timeout of later calls.
         device: "cpu" or "cuda".
-        connect: makes a backend by the function that it gets, on another thread.
+        connect: calls the given function, which creates a backend; it is called on another thread.
     """
 
     def __init__(
@@ -88,6 +88,7 @@ class GroupBackends:
         atexit.register(self.close)  # a thread that is in gloo or the store when the process ends would abort it
 
     def _run(self, store: Store) -> None:
+        """Wait for all members, then create the backends and record any error; runs in a background thread."""
         try:
             if self._all_join(store):
                 self._made["cpu"] = self._connect(lambda: self._gloo(PrefixStore("cpu", store)))
@@ -98,12 +99,12 @@ class GroupBackends:
         self._ready.set()
 
     def _all_join(self, store: Store) -> bool:
-        """Wait until all members have called `among`; return whether they have before one of them closed the group.
+        """Wait until all members have called `among`; return False if one of them closes the group first.
 
         They agree on this, so that none waits in gloo for one that does not connect.
 
         Raises:
-            TimeoutError: naming those that have not.
+            TimeoutError: naming the members that have not called it.
         """
         store.set(str(self._rank), "")
         if store.add("joined", 1) == len(self._ranks):
@@ -126,7 +127,7 @@ class GroupBackends:
         return backend
 
     def _nccl(self, store: Store) -> Any:
-        """Return an NCCL backend, made as torch makes that of the default process group."""
+        """Create an NCCL backend in the same way as torch does for the default process group."""
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = self._timeout
         options.global_ranks_in_group = list(self._ranks)

@@ -22,11 +22,11 @@ _TIMEOUT = 3.5  # seconds without a heartbeat after which a rank counts as faile
 
 @dataclass(frozen=True)
 class Heartbeat:
-    """The state of a rank.
+    """The state that a rank reports in each heartbeat.
 
     Args:
-        host: its machine's name.
-        step: its current step, from 1.
+        host: name of the rank's machine.
+        step: the rank's current step, starting at 1.
         calls: the number of communication calls that it has started.
         doing: the call that it waits for, or "computing".
         failed: why its program has failed; None if it has not.
@@ -47,10 +47,10 @@ class HeartbeatMonitor:
     """Writes a rank's heartbeats, and reads those of all ranks.
 
     Args:
-        store: of the process group; each heartbeat of a rank overwrites the last one.
+        store: the process group's store; each heartbeat of a rank overwrites the previous one.
         state: returns the rank's own (step, calls, doing).
-        on_lost: is called with a line for each rank that fails while the run goes on, on one rank of each machine;
-            None: the run ends with it.
+        on_lost: callback that receives a log line for each rank that fails while the run continues; it is called on one
+            rank of each machine. None if such a failure ends the run.
     """
 
     def __init__(
@@ -92,6 +92,7 @@ class HeartbeatMonitor:
                 return  # the store has ended, and the run with it
 
     def _report_lost(self, report: Callable[[str], None]) -> None:
+        """Report each newly failed rank once, if this is the lowest surviving rank on its machine."""
         failed, heartbeats = self.failed(), self._read()
         here = [rank for rank, each in heartbeats.items() if each.host == self._host and rank not in failed]
         for rank in sorted(failed.keys() - self._lost):
@@ -113,7 +114,7 @@ class HeartbeatMonitor:
         return heartbeats
 
     def doing(self, rank: int) -> str:
-        """Return the call that a rank waits for, by its last heartbeat, or "computing"; "" if there is none."""
+        """Return a rank's activity by its last heartbeat: the call that it waits for, or "computing"; "" if unknown."""
         try:
             key = f"board/{rank}"
             return _parse(self._store.get(key)).doing if self._store.check([key]) else ""
@@ -146,11 +147,11 @@ class HeartbeatMonitor:
         return reasons
 
     def gone(self) -> dict[int, str]:
-        """Return the ranks that make no further calls, because they have failed or their programs have ended."""
+        """Return the ranks that have failed or whose programs have ended, each with the reason."""
         return {rank: "its program has ended" for rank, each in self._read().items() if each.ended} | self.failed()
 
     def is_ahead(self, rank: int, calls: int) -> bool:
-        """Return whether a rank waits in a communication call after its first `calls`."""
+        """Return whether a rank has started more than `calls` communication calls, and is waiting in one."""
         heartbeat = self._read().get(rank)
         return heartbeat is not None and heartbeat.calls > calls and heartbeat.doing != "computing"
 
@@ -167,7 +168,7 @@ class HeartbeatMonitor:
         return self.culprits(calls, members) or unknown
 
     def culprits(self, calls: int, members: Collection[int] | None = None) -> str:
-        """Do as `diagnose`, but return the empty string if no rank holds up the call."""
+        """Describe the ranks that hold up a call, like `diagnose`, but return "" if there are none."""
         try:
             first = self._read()
             failed = {rank for rank, heartbeat in first.items() if heartbeat.failed and rank != self._rank}
@@ -197,11 +198,12 @@ class HeartbeatMonitor:
 
 
 def _no_heartbeat(last: Heartbeat) -> str:
+    """Return the error clause for a rank whose heartbeats have stopped, given its last one."""
     return f"no heartbeat for over {_TIMEOUT} s; the last one was from step {last.step}, {last.doing}"
 
 
 def _parse(raw: Any) -> Heartbeat:
-    """Read a heartbeat, which anybody may have written: the store has no authentication."""
+    """Parse a heartbeat defensively: the store has no authentication, so anybody may have written it."""
     try:
         held = json.loads(raw)
         return Heartbeat(

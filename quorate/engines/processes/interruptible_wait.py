@@ -1,8 +1,9 @@
-"""Waits for messages between two workers, which end when the other one has failed.
+"""Waiting for point-to-point messages in a way that can be aborted when the peer has failed.
 
-If a connection breaks, gloo ends the sends and receives that have not begun. It passes over a message of which a part
-is on its way, which ends by the timeout of the process group (`Pair::signalException` in `gloo/transport/tcp/pair.cc`).
-So another thread waits for the message, and this one checks from time to time whether it can still arrive.
+If a connection breaks, gloo aborts the sends and receives that have not begun. It overlooks a partly transferred
+message, which then ends only with the process group's timeout (`Pair::signalException` in
+`gloo/transport/tcp/pair.cc`). So a helper thread waits for the message, while the calling thread periodically checks
+whether it can still arrive.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from collections.abc import Callable
 from queue import SimpleQueue
 
 SENT_AT_ONCE = 1 << 14
-"""Bytes of a message that the system's buffers take at once, so that no part of it is left behind."""
+"""The message size in bytes up to which the kernel's buffers accept it at once, so it is never partly sent."""
 _FIRST_CHECK, _LATER_CHECKS = 0.05, 1.0  # seconds of waiting until a check; the times between them double
 
 
 class _Call:
-    """A blocking call, and its end."""
+    """A blocking call to run on a helper thread, with its completion lock and any error."""
 
     def __init__(self, block: Callable[[], object]) -> None:
         self.block, self.error = block, None
@@ -36,7 +37,7 @@ class _Call:
 
 
 class _Waiter:
-    """A thread that waits for others."""
+    """A helper thread that runs blocking calls on behalf of other threads."""
 
     def __init__(self) -> None:
         self.calls: SimpleQueue[_Call | None] = SimpleQueue()
@@ -54,10 +55,10 @@ os.register_at_fork(after_in_child=_idle.clear)  # a forked process has none of 
 
 
 def wait(block: Callable[[], object], check: Callable[[], None]) -> None:
-    """Call a function that blocks until a message is sent or received.
+    """Run a blocking send or receive on a helper thread, and call `check` periodically until it is complete.
 
     Args:
-        check: raises an error if that can't happen any more. The function is then left to its thread.
+        check: raises an error if the message can no longer be transferred; the helper thread is then abandoned.
     """
     waiter, call = _idle.pop() if _idle else _Waiter(), _Call(block)
     waiter.calls.put(call)
@@ -71,7 +72,7 @@ def wait(block: Callable[[], object], check: Callable[[], None]) -> None:
 
 
 def end_idle_threads() -> None:
-    """End the threads that wait for nothing."""
+    """Stop the helper threads that are idle."""
     while _idle:
         waiter = _idle.pop()
         waiter.calls.put(None)

@@ -1,4 +1,4 @@
-"""Ctrl-C while the main thread waits in gloo, which lets no Python code run until its call ends.
+"""Handles Ctrl-C while the main thread is blocked in gloo, which runs no Python code until its call ends.
 
 Python's own signal handler would run only then. But a signal also writes to a file descriptor at once
 (`signal.set_wakeup_fd`), which a thread here reads.
@@ -23,10 +23,10 @@ _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 
 @contextmanager
 def interruptible(signals: Collection[int] = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)) -> Iterator[None]:
-    """Have signals end the calls within, or at last the process, within seconds of being no longer deferred.
+    """Make signals abort blocking gloo calls in this context, or else the process, seconds after any deferral ends.
 
     Args:
-        signals: those whose handlers raise an exception.
+        signals: the signals whose handlers raise an exception.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -48,7 +48,7 @@ def interruptible(signals: Collection[int] = (signal.SIGINT, signal.SIGTERM, sig
 
 
 def _watch(reading: socket.socket, signals: Collection[int], ended: threading.Event) -> None:
-    """Break off connections, which ends gloo's calls with an error, if a signal has not ended the main thread."""
+    """Watch for signals; if the main thread does not react in time, shut down gloo's sockets, and finally exit."""
     while received := reading.recv(1):
         if received[0] in signals and not _is_deferred(received[0]) and not ended.wait(_PATIENCE):
             GroupSockets({}, set()).shut_down()
@@ -57,7 +57,9 @@ def _watch(reading: socket.socket, signals: Collection[int], ended: threading.Ev
 
 
 def _is_deferred(number: int) -> bool:
-    """Return whether the run continues to a checkpoint; it sends a further signal if that takes too long."""
+    """Return whether a signal is deferred until the next checkpoint; a further signal follows if that takes too
+    long.
+    """
     signals = stop_signals.current(any_thread=True)
     if signals is None or not signals.deferred or signals.interrupted:
         return False

@@ -14,10 +14,10 @@ _MAX_BYTES = 64 << 20  # of one rank's value
 
 
 def gather_json(value: Any, what: str) -> list[Any]:
-    """Return the values that all ranks give, by rank; every rank calls this.
+    """All-gather a JSON-serializable value, and return each rank's value, by rank; every rank calls this.
 
     Args:
-        what: names the value in errors.
+        what: name of the value, for error messages.
     """
     mine = json.dumps(value).encode()
     lengths = [torch.zeros(1, dtype=torch.int64) for _ in range(dist.get_world_size())]

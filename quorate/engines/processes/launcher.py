@@ -36,7 +36,7 @@ def launch(
     """Run one command per rank, and wait until all have ended.
 
     Args:
-        commands: by rank.
+        commands: the command line of each rank.
         private: a folder for this run alone, to which workers report their errors.
         may_leave: ranks that may be killed without ending the run.
         poll: A function that is called repeatedly while the workers run; an exception from it stops them.
@@ -47,7 +47,7 @@ def launch(
         RunError: the root cause, with the rank that failed.
     """
     if sys.platform != "linux":
-        raise RunError("real processes need Linux", "--simulate N here, or a Linux container or virtual machine")
+        raise RunError("real processes need Linux", "use --simulate N here, or a Linux container or virtual machine")
     own = {"QUORATE_ERRORS": str(private), _LAUNCHER: str(os.getpid()), "GLOO_SOCKET_IFNAME": "lo"}
     workers: list[subprocess.Popen[bytes]] = []
     try:
@@ -76,6 +76,7 @@ def launch(
 
 
 def _start(command: Sequence[str], environment: dict[str, str], objects: bytes | None) -> subprocess.Popen[bytes]:
+    """Start a worker process, and send it `objects` through a pipe if they are given."""
     if objects is None:
         return subprocess.Popen(command, env=environment)
     source, sink = os.pipe()

@@ -30,7 +30,7 @@ _GATHERS = 3  # timed together, since the workers do not start at the same insta
 def measure_link(node: ProcessNode) -> LinkModel:
     """Measure the link; all workers call this at the same time, and get the same result.
 
-    Takes about a second at 10 Mbit/s and 10 ms, less on faster links. The slowest worker counts. Connections of two
+    Takes about a second at 10 Mbit/s and 10 ms, less on faster links. The slowest worker counts. Connections between
     workers are made if there are none yet.
 
     Raises:
@@ -48,16 +48,16 @@ def measure_link(node: ProcessNode) -> LinkModel:
 
 
 def message_overhead(node: ProcessNode, latency: float) -> float | None:
-    """Measure the seconds that a worker's processor takes for a message to another one; all workers call this at once.
+    """Measure the CPU seconds that a worker spends on one message to another worker; all workers call this at once.
 
-    All-gathers of a few bytes take one latency, and this time for every other worker. All workers compute at the same
-    time, so that those of one machine share its processors as they do in a run.
+    An all-gather of a few bytes takes one latency, plus this overhead for every other worker. All workers compute at
+    the same time, so that workers on one machine share its processors as they do in a run.
 
     Args:
-        latency: seconds one way between the two most distant workers.
+        latency: one-way latency in seconds between the two most distant workers.
 
     Returns:
-        None if there are no connections of two workers.
+        The overhead; None if there are no point-to-point connections.
     """
     if not node.supports_point_to_point or not 1 < node.size <= MAX_FULL_MESH:
         return None
@@ -81,7 +81,7 @@ def _bandwidth(node: ProcessNode, latency: float) -> float:
 
 
 def _latency(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
-    """Return the seconds of a call: the minimum of a few, after one that opens the connections."""
+    """Return the seconds that a collective takes: the minimum of a few timings, after a warm-up call."""
     _seconds(node, call)
     first = maximum(node, _seconds(node, call, calls))
     repeats = max(1, min(_REPEATS, int(_LATENCY_SECONDS / first)))
@@ -89,6 +89,7 @@ def _latency(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> floa
 
 
 def _seconds(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
+    """Return the wall time in seconds of starting and awaiting a collective `calls` times."""
     began = time.perf_counter()
     for _ in range(calls):
         call().wait()
@@ -97,10 +98,10 @@ def _seconds(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> floa
 
 
 def maximum(node: ProcessNode, number: float) -> float:
-    """Return the maximum of all workers' numbers."""
+    """Return the maximum of a number over all workers."""
     return max(map(float, gather_numbers(node, torch.tensor([number], dtype=torch.float64))))
 
 
 def gather_numbers(node: ProcessNode, numbers: Tensor) -> list[Tensor]:
-    """Return the tensors of all workers, which have equal shapes, by rank."""
+    """All-gather a tensor of the same shape on all workers, and return each worker's tensor on the CPU, by rank."""
     return [message[0].cpu() for message in node.all_gather((numbers.to(node.device),)).wait()]

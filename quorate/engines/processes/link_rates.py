@@ -1,11 +1,12 @@
-"""Measurement of each worker's own link, as [cluster] describes it: uplink, downlink and latency.
+"""Measures each worker's own link, as [cluster] describes it: uplink, downlink and latency.
 
-A worker's uplink is what all others receive while it alone sends to them; its downlink, what it receives while they all
-send to it alone. So a slow link hides no fast one, and no two measurements disturb each other. Workers of one machine
-send to those of other machines, if there are any. At last every worker sends to the next one, as in a ring: where links
-share a cable, a switch or a processor, each gets its part.
+A worker's uplink is the rate at which all others receive while it alone sends to them; its downlink is the rate at
+which it receives while they all send to it. So a slow link does not hide a fast one, and no two measurements disturb
+each other. Workers send to workers on other machines, if there are any. Finally, every worker sends to the next one, as
+in a ring: links that share a cable, a switch or a processor each get their part of it.
 
-Round trips are those that the kernel has measured on the process group's connections, without any time of a process.
+Round-trip times are those that the kernel has measured on the process group's connections, so they include no time
+spent in a process.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from quorate.engines.processes.sockets import connected_sockets, duplicate
 from quorate.engines.simulator.network import GLOO
 
 Flow = tuple[int, int]
-"""The ranks that send and receive."""
+"""A pair of ranks: (sender, receiver)."""
 
 _SMALLEST, _LARGEST = 16 << 10, 64 << 20  # bytes of a flow at first; of all flows together
 _PIECES, _PARTS = 16, 8  # messages of a flow; parts of what arrives that are timed
 _GROWTH = 8.0  # of a flow, at most, from one attempt to the next
 _ENOUGH, _AIM = 0.15, 0.25  # seconds that a flow must take, and should take
-_REPEATS, _DOUBTFUL_REPEATS = 2, 4  # of the last attempt; at most, if they differ by more than
-_ALIKE = 1.05  # times the slowest
-_ROUND_TRIPS = 8  # that it must take at least, until TCP has found the link's rate
+_REPEATS, _DOUBTFUL_REPEATS = 2, 4  # repetitions of the final size; the maximum if the rates disagree
+_ALIKE = 1.05  # ratio of the fastest to the slowest repetition up to which they agree
+_ROUND_TRIPS = 8  # minimum duration of a flow, so that TCP has found the link's rate
 _SHARED = 0.6  # of the expected rate, below which links are taken to share something
-_CONFIRMATIONS = 3  # of that
+_CONFIRMATIONS = 3  # measurements that must confirm such a low rate
 _MIN_RTT = 148  # where `struct tcp_info` of Linux has `tcpi_min_rtt`, in microseconds
 _HOST_BYTES = 64
 
@@ -64,9 +65,10 @@ class Link(NamedTuple):
 
 
 def measure_links(node: ProcessNode) -> list[Link]:
-    """Measure all workers' links; all call this at the same time, and get the same result, by rank.
+    """Measure all workers' links; all workers call this at the same time, and get the same result, by rank.
 
-    Takes two to six seconds for each worker. All must be known to have begun: connections of two are made here.
+    Takes two to six seconds for each worker. All workers must already be running, since point-to-point connections are
+    opened here.
 
     Raises:
         RunError: if there is a single worker, or the kernel measures no round trips.
@@ -97,7 +99,7 @@ def measure_links(node: ProcessNode) -> list[Link]:
 def _shared_in_a_ring(
     node: ProcessNode, up: list[float], down: list[float], enough: float
 ) -> tuple[list[float], list[float]]:
-    """Return uplinks and downlinks as `shared` does while all workers send; low rates have to be found repeatedly."""
+    """Measure all workers sending in a ring, and lower the uplinks and downlinks that are repeatedly much slower."""
     flows, fastest = [(rank, (rank + 1) % node.size) for rank in range(node.size)], [0.0] * node.size
     for _ in range(_CONFIRMATIONS):
         fastest = list(map(max, fastest, _rates(node, flows, enough)[1]))
@@ -114,24 +116,25 @@ def _others(hosts: Sequence[str], rank: int) -> list[int]:
 
 
 def by_machine(hosts: Sequence[str], values: Sequence[float]) -> list[float]:
-    """Return for each rank the median of its machine, whose ranks have one link."""
+    """Replace each rank's value by the median over the ranks on its machine, which share one link."""
     return [median(value for other, value in zip(hosts, values, strict=True) if other == host) for host in hosts]
 
 
 def _on_the_wire(rates: Sequence[float]) -> list[float]:
+    """Convert payload rates to rates on the wire, which include gloo's framing overhead."""
     return [rate * GLOO.framing for rate in rates]
 
 
 def shared(
     up: Sequence[float], down: Sequence[float], flows: Sequence[Flow], rates: Sequence[float]
 ) -> tuple[list[float], list[float]]:
-    """Return uplinks and downlinks, lowered where messages that are under way at once get much less than expected.
+    """Return uplinks and downlinks, lowered where concurrent flows are much slower than expected.
 
     Args:
-        up: what each rank can send by itself.
-        down: what each rank can receive by itself.
-        flows: that were under way at once; each rank sends in one, and receives in one.
-        rates: of these.
+        up: each rank's sending rate when it is measured alone.
+        down: each rank's receiving rate when it is measured alone.
+        flows: the concurrent flows; each rank sends in one, and receives in one.
+        rates: the measured rate of each flow.
     """
     new_up, new_down = list(up), list(down)
     for (src, dst), rate in zip(flows, rates, strict=True):
@@ -142,11 +145,11 @@ def shared(
 
 
 def to_switch(trips: Tensor, hosts: Sequence[str]) -> list[float]:
-    """Return each rank's latency to the switch, by least squares: a round trip passes both ranks' twice.
+    """Fit each rank's latency to the switch by least squares; a round trip is twice the sum of both ranks' latencies.
 
     Args:
         trips: (n, n), the seconds of round trips; inf where unknown.
-        hosts: of the ranks; only round trips between machines count, if there are any.
+        hosts: each rank's machine; only round trips between machines count, if there are any.
     """
     pairs = [(a, b) for a in range(len(hosts)) for b in _others(hosts, a) if isfinite(float(trips[a, b]))]
     passed, seconds = np.zeros((len(pairs), len(hosts))), np.zeros(len(pairs))
@@ -156,14 +159,14 @@ def to_switch(trips: Tensor, hosts: Sequence[str]) -> list[float]:
 
 
 def gather(node: ProcessNode, numbers: Tensor) -> Tensor:
-    """Return the tensors of all workers, of one shape (...), as (n, ...)."""
+    """All-gather a tensor of shape (...) from all workers, and stack the results as (n, ...)."""
     return torch.stack([message[0] for message in node.all_gather((numbers,), (numbers.to("meta"),)).wait()])
 
 
 def _rates(node: ProcessNode, flows: Sequence[Flow], enough: float) -> tuple[float, list[float]]:
-    """Return the bytes per second of messages that are under way at once: of all together, and of each flow.
+    """Measure the bytes per second of concurrent flows: in total, and for each flow.
 
-    Flows grow or shrink until all take about equally long, and long enough.
+    The flows' sizes are adjusted until all take about equally long, and at least `enough` seconds.
     """
     sizes, found = [_SMALLEST] * len(flows), list[list[float]]()
     while len(found) < _REPEATS or (len(found) < _DOUBTFUL_REPEATS and _differ(found)):
@@ -190,18 +193,18 @@ def _differ(found: Sequence[Sequence[float]]) -> bool:
 
 
 def _as_rank_0(node: ProcessNode, numbers: Tensor) -> list[Any]:
-    """Return rank 0's numbers, since others may round differently, and messages of other sizes would end gloo."""
+    """Return rank 0's values on all ranks: others may round differently, and unequal message sizes would crash gloo."""
     return list(gather(node, numbers)[0].tolist())
 
 
 def steady_rate(arrivals: Tensor, sizes: Sequence[int]) -> float:
-    """Return the bytes per second of flows together, as the median over equal parts of what arrives.
+    """Return the combined bytes per second of several flows, as the median over equal parts of the received bytes.
 
-    So a lost packet, behind which others wait and then arrive at once, does not count.
+    The median ignores a lost packet, behind which other packets wait and then arrive at once.
 
     Args:
-        arrivals: (flows, pieces), when each of a flow's equal pieces arrived, in seconds.
-        sizes: bytes of the flows.
+        arrivals: arrival time in seconds of each flow's equally sized pieces, (flows, pieces).
+        sizes: bytes of each flow.
     """
     times = arrivals.numpy()
     grid = np.unique(times[times >= times[:, 0].max()])  # from when all flows have begun
@@ -214,10 +217,10 @@ def steady_rate(arrivals: Tensor, sizes: Sequence[int]) -> float:
 
 
 class _Transfer:
-    """Equal pieces of some flows, which are sent at once.
+    """This worker's sends and receives for several concurrent flows, with the arrival time of each piece.
 
     Args:
-        rank: this worker's.
+        rank: this worker's rank.
         pieces: bytes of each flow's pieces.
     """
 
@@ -243,6 +246,7 @@ class _Transfer:
             send.wait()
 
     def _receive(self, number: int) -> None:
+        """Wait for the pieces of one flow, and record when each arrives."""
         for piece, receive in enumerate(self._receives[number]):
             receive.wait()
             self.arrivals[number, piece] = time.perf_counter() - self._began
@@ -271,7 +275,7 @@ def _round_trips(node: ProcessNode) -> Tensor:
 
 
 def _connections() -> list[tuple[str, str, float]]:
-    """Return own address, peer's address and shortest round trip of this process's TCP connections."""
+    """Return the local address, peer address and shortest round trip of each of this process's TCP connections."""
     found = []
     for descriptor in connected_sockets().values():
         with suppress(OSError, struct.error), duplicate(descriptor) as connection:

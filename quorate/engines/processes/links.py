@@ -1,4 +1,4 @@
-"""Which workers of an elastic run can connect to one another, and not only to the coordinator.
+"""Tests which workers of an elastic run can connect to one another, and not only to the coordinator.
 
 A process group needs a connection between each two of its members. In gloo, the worker with the larger address connects
 to the other (`Device::isInitiator` in `gloo/transport/tcp/device.cc`); so only this direction is tested. Each worker
@@ -38,8 +38,8 @@ class Endpoint:
     """Where a worker can be reached.
 
     Args:
-        name: the worker's.
-        host: its machine's name.
+        name: the worker's name.
+        host: name of the worker's machine.
         address: IP:PORT; empty for a worker of an older release, which does not listen.
     """
 
@@ -48,7 +48,7 @@ class Endpoint:
     address: str
 
     def connects_to(self, other: Endpoint) -> bool:
-        """Return whether gloo lets this worker connect to the other one, not the reverse."""
+        """Return whether this worker is the one that initiates gloo's connection with the other worker."""
         return bool(self.address and other.address) and _key(self.address) > _key(other.address)
 
     def __str__(self) -> str:
@@ -74,7 +74,7 @@ class BrokenLink:
 
 
 def require_valid(address: str) -> str:
-    """Return an address that another worker has given, or the empty string.
+    """Validate and return an address that another worker has given; the empty string is allowed.
 
     Raises:
         ValueError: if it is not IP:PORT.
@@ -85,13 +85,13 @@ def require_valid(address: str) -> str:
 
 
 def _key(address: str) -> tuple[bytes, int]:
-    """Return what gloo compares."""
+    """Return an IP:PORT address as the (packed IP, port) pair by which gloo orders workers."""
     host, _, port = address.rpartition(":")
     return ip_address(host).packed, int(port)
 
 
 def largest_group(size: int, broken: Iterable[tuple[int, int]]) -> list[int]:
-    """Return the largest group of ranks that all reach one another; of several, that with the lowest ranks.
+    """Return the largest group of ranks that can all reach one another; ties go to the lowest ranks.
 
     This is the complement of a minimum vertex cover, found by branching. networkx has it, too, but training stands
     still while it is imported.
@@ -102,6 +102,7 @@ def largest_group(size: int, broken: Iterable[tuple[int, int]]) -> list[int]:
         unreachable[other].add(one)
 
     def search(ranks: set[int]) -> list[int]:
+        """Return the largest fully connected subset of `ranks`, branching on the rank with the most broken links."""
         worst = max(sorted(ranks, reverse=True), key=lambda rank: len(unreachable[rank] & ranks))
         lost = unreachable[worst] & ranks
         if not lost:
@@ -123,13 +124,13 @@ def explanation(links: Sequence[str], left_out: Sequence[str]) -> str:
 
 
 class Links:
-    """This worker's connections to others, as far as they are tested; listens until it is closed.
+    """Tests this worker's connections to other workers, and accepts their test connections until it is closed.
 
     Args:
-        store: the run's.
-        name: this worker's.
-        host: its machine's name.
-        log: called with a message if a worker is left out of the run because of a connection of this one.
+        store: the run's key-value store.
+        name: this worker's name.
+        host: name of this worker's machine.
+        log: callback for a message if a worker is left out of the run because of one of this worker's connections.
     """
 
     def __init__(self, store: Store, name: str, host: str, log: Callable[[str], None] = lambda text: None) -> None:
@@ -145,11 +146,11 @@ class Links:
         self._thread.start()
 
     def broken_in(self, key: str, members: Sequence[Endpoint], check: Callable[[], None]) -> list[BrokenLink]:
-        """Return which connections among the members of a new epoch fail; every member calls this.
+        """Test the connections among the members of a new epoch, and return the broken ones; every member calls this.
 
         Args:
-            key: the epoch's.
-            members: by rank.
+            key: the epoch's key prefix in the store.
+            members: the members' endpoints, by rank.
             check: called repeatedly while this worker waits for the others; raises an error if the epoch has ended.
         """
         if not all(each.address for each in members):
@@ -163,7 +164,7 @@ class Links:
         return [link for each in members for link in self._reported(f"{key}/broken/{each.name}", each, members)]
 
     def broken_to(self, members: Sequence[Endpoint]) -> list[BrokenLink]:
-        """Return which connections between this worker, which is a newcomer, and the members of an epoch fail.
+        """Test the connections between this newly joining worker and an epoch's members, and return the broken ones.
 
         A member that does not answer in time has ended, or is suspended: this says nothing about the connection.
         """
@@ -176,20 +177,20 @@ class Links:
         return [link for each in everybody for link in self._reported(f"{key}/{each.name}", each, everybody)]
 
     def log(self, broken: Sequence[BrokenLink], left_out: Sequence[str]) -> None:
-        """Log once for whom the run does not wait, if this worker is at an end of such a connection."""
+        """Log once which workers are left out of the run, if this worker is at one end of a broken link."""
         concerned = any(self.own in (link.source, link.target) for link in broken)
         if concerned and not self._logged >= set(left_out):
             self._logged |= set(left_out)
             self._log(explanation([str(link) for link in broken], left_out))
 
     def _wait_for(self, reports: list[str]) -> None:
-        """Wait until other workers have reported, or can't be expected to."""
+        """Wait until the given report keys are in the store, or the timeout has passed."""
         until = time.monotonic() + _ANSWER_TIMEOUT
         while reports and not self._store.check(reports) and time.monotonic() < until:
             time.sleep(_SHORT_POLL)
 
     def test_while_busy(self, members: Sequence[Endpoint], report: Callable[[str], None]) -> None:
-        """Start to test the connections that this worker makes to the members of its epoch, which may be in use.
+        """Test this worker's outgoing connections in a background thread, while training may be using the links.
 
         Args:
             report: called with a reason, on another thread, if one is broken.
@@ -204,7 +205,7 @@ class Links:
         threading.Thread(target=test, name="quorate-links-test", daemon=True).start()
 
     def _failures(self, others: Sequence[Endpoint], timeout: float = _CONNECT_TIMEOUT) -> dict[str, str]:
-        """Connect to those workers to which gloo would; return the errors by name."""
+        """Try connecting to each worker that gloo would connect to from here; return the errors by worker name."""
         targets = [each for each in others if self.own.connects_to(each)]
         if not targets:
             return {}
@@ -213,7 +214,7 @@ class Links:
             return {each.name: error for each, error in zip(targets, errors, strict=True) if error is not None}
 
     def _reported(self, key: str, source: Endpoint, others: Sequence[Endpoint]) -> list[BrokenLink]:
-        """Read a worker's report, which may be forged."""
+        """Read the broken links that a worker has reported in the store; a malformed report is ignored."""
         if not self._store.check([key]):
             return []
         try:
@@ -225,7 +226,7 @@ class Links:
         ]
 
     def _run(self) -> None:
-        """Accept connections, which others make as a test, and test those to newcomers."""
+        """Accept other workers' test connections, and test the connections to newcomers, until closed."""
         with suppress(RuntimeError):  # the coordinator has ended; the program's thread notices it, too
             while not self._stop.is_set():
                 with suppress(TimeoutError):
@@ -233,6 +234,7 @@ class Links:
                 self._answer_newcomers()
 
     def _answer_newcomers(self) -> None:
+        """Start a thread that tests the connection to each newcomer that has registered in the store."""
         count = self._store.add("newcomers", 0)
         self._pending |= set(range(self._newcomers + 1, count + 1))
         self._newcomers = count
@@ -259,7 +261,7 @@ class Links:
             self.log(self._reported(f"{key}/{source.name}", source, [target]), [newcomer.name])
 
     def close(self) -> None:
-        """Stop to listen."""
+        """Stop listening."""
         self._stop.set()
         self._thread.join(timeout=_ANSWER_TIMEOUT)
         self._listening.close()
@@ -276,7 +278,7 @@ def _listen() -> socket.socket:
 
 
 def _error_of_connecting(address: str, timeout: float) -> str | None:
-    """Return why no connection to an address is possible; None if it is."""
+    """Try a TCP connection to an address; return the error text, or None on success."""
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host, int(port)), timeout=timeout):

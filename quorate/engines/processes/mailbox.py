@@ -1,4 +1,4 @@
-"""Messages that a real worker has received over its connections of two, until its program takes them.
+"""Buffers the messages that a real worker receives over point-to-point connections until its program takes them.
 
 As in MPI, a message may arrive before the program has called any receive that it matches. Such an unexpected message
 lets later ones pass, so that a program may receive in another order than its peer sends. Small ones are received at
@@ -28,13 +28,13 @@ Key = tuple[int | None, int, int]
 """Sender (None: any), tag and type signature."""
 
 UNEXPECTED_BYTES = 1 << 24
-"""Bytes of unexpected messages that are received from one peer, besides the largest one of them.
+"""The limit on the bytes of unexpected messages that are buffered from one peer, not counting the largest message.
 
-The largest is free, so that two workers may exchange whole models by a send and then a receive. The rest suits control
-messages and activations; 31 peers together take half a gigabyte.
+The largest is exempt, so that two workers may exchange whole models by a send and then a receive. The limit suits
+control messages and activations; 31 peers together take half a gigabyte.
 """
 UNEXPECTED_MESSAGES = 1000
-"""Unexpected messages of one peer after which no more are read: each header takes about 5 kB."""
+"""The number of unexpected messages from one peer after which no more are read; each header takes about 5 kB."""
 
 
 @dataclass(eq=False)
@@ -42,8 +42,8 @@ class UnexpectedMessage:
     """A message for which the program has not called a receive yet.
 
     Args:
-        header: as it was received.
-        payloads: received; None while they are still with the sender.
+        header: the received header.
+        payloads: the received payloads; None while they are still with the sender.
     """
 
     header: framing.Header
@@ -58,7 +58,7 @@ class UnexpectedMessage:
         return sum(map(len, self.payloads or ()))
 
     def decoded(self, like: Message, src: int) -> Message:
-        """Return the message, once its payloads have been received.
+        """Decode the message into tensors, once its payloads have been received.
 
         Raises:
             QuorateError: if its rows or sizes are not those of the expected message.
@@ -87,7 +87,7 @@ class Mailbox:
         self._closed = False
 
     def put(self, src: int, tag: int, message: Message) -> None:
-        """Add a message."""
+        """Add a received message, and wake up waiting receives."""
         with self._changed:
             self._arriving.discard(src)
             self._messages.setdefault(tag, deque()).append((src, message))
@@ -100,7 +100,7 @@ class Mailbox:
             self._changed.notify_all()
 
     def peer_closed(self, rank: int) -> None:
-        """Mark a peer's connection as closed in order: a receive from this peer fails from now on."""
+        """Mark a peer's connection as closed normally: a receive from this peer fails from now on."""
         with self._changed:
             self._closed_peers.add(rank)
             self._changed.notify_all()
@@ -112,10 +112,11 @@ class Mailbox:
             self._changed.notify_all()
 
     def expect(self, src: int | None, tag: int, signature: int, like: Message) -> None:
-        """Announce a receive from a peer or, if None, from any.
+        """Register that the program expects messages like `like` from a peer, or from any peer if `src` is None.
 
         Args:
-            signature: of `like`. For ragged messages of one type signature, the largest limit of rows holds.
+            signature: type signature of `like`. For ragged messages of one type signature, the largest row limit
+                applies.
         """
         with self._changed:
             known = self._expected.get((src, tag, signature))
@@ -133,15 +134,17 @@ class Mailbox:
             return {(tag, signature): like for (peer, tag, signature), like in known if peer in (None, src)}
 
     def template(self, src: int, tag: int, signature: int, rows: Sequence[int] = ()) -> Message | None:
-        """Return a template of the next message of a tag, if the program expects one of so many rows.
+        """Mark a message as arriving, and return its template if the program expects one with this signature and
+        `rows`.
 
-        None: it is unexpected, or follows one of its tag that is.
+        Returns None if the message is unexpected, or is queued behind an unexpected message with the same tag.
         """
         with self._changed:
             self._arriving.add(src)
             return None if (src, tag) in self._unexpected else self._template(src, tag, signature, rows)
 
     def _template(self, src: int, tag: int, signature: int, rows: Sequence[int]) -> Message | None:
+        """Return the registered template that matches a message's sender, tag, signature and rows, or None."""
         keys = ((src, tag, signature), (None, tag, signature))
         known = [self._expected[key] for key in keys if key in self._expected]
         return next((like for like in known if not isinstance(like, Ragged) or framing.within_limits(rows, like)), None)
@@ -149,7 +152,7 @@ class Mailbox:
     # Unexpected messages: each tag's have their order, and those whose payloads are with the sender are the last.
 
     def has_room(self, src: int, tag: int, sizes: Sequence[int]) -> bool:
-        """Return whether the payloads of an unexpected message, of these sizes, are received at once."""
+        """Return whether an unexpected message with payloads of these sizes can be received and buffered right away."""
         with self._changed:
             if (src, tag) in self._unexpected and self._unexpected[src, tag][-1].payloads is None:
                 return False
@@ -176,7 +179,7 @@ class Mailbox:
             return starts
 
     def _release(self, src: int, tag: int) -> None:
-        """Deliver the first unexpected messages of a tag that are expected now and have been received."""
+        """Deliver the leading buffered messages of a sender and tag that are now expected and fully received."""
         waiting = self._unexpected[src, tag]
         try:
             while waiting and waiting[0].payloads is not None:
@@ -190,7 +193,7 @@ class Mailbox:
             del self._unexpected[src, tag]
 
     def wait_for_room(self, src: int) -> bool:
-        """Wait while there are too many unexpected messages of a peer; return False if the program receives no more."""
+        """Block while too many unexpected messages from a peer are buffered; return False if the mailbox is closed."""
         with self._changed:
             while not self._closed and sum(1 for _ in self._unexpected_from(src)) > UNEXPECTED_MESSAGES:
                 self._changed.wait()
@@ -213,11 +216,11 @@ class Mailbox:
             return None
 
     def unreceived(self, src: int, tag: int) -> tuple[list[int], bool]:
-        """Return for which unexpected messages a peer may wait, before it sends the next one of another tag.
+        """Return the tags of unexpected messages that may be blocking a peer from sending a message with `tag`.
 
         Returns:
-            The tags of those whose payloads are still with it, or, if there are too many messages to read more, of all;
-            and whether there are. No tags while anything arrives.
+            The tags of messages whose payloads are still with the peer, or of all its buffered messages if there are
+            too many to read more; and whether there are too many. No tags while a message is arriving.
         """
         with self._changed:
             heads = [waiting[0] for (peer, _), waiting in self._unexpected.items() if peer == src]
@@ -229,7 +232,7 @@ class Mailbox:
             return sorted({each.tag for each in held if is_full or each.payloads is None}), is_full
 
     def leaves_payloads(self, src: int) -> bool:
-        """Return whether payloads of unexpected messages are still with a peer, whose program may wait for that."""
+        """Return whether a peer still holds payloads of unexpected messages, so that its sends may be blocked."""
         with self._changed:
             return any(message.payloads is None for message in self._unexpected_from(src))
 
@@ -243,7 +246,7 @@ class Mailbox:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Release the receiving threads: the program receives nothing more."""
+        """Close the mailbox and unblock the receiving threads; the program receives nothing more."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

@@ -47,11 +47,11 @@ class ProcessNode(RealRank, Communication):
     """This process as one worker of the default process group.
 
     Args:
-        recorder: of steps and checkpoints.
-        trace: of communication and computation.
-        store: shared by all ranks; without one, there are neither heartbeats nor connections of two workers.
-        device: of the tensors that are sent.
-        timeout: seconds to wait for a message from a connection of two workers.
+        recorder: recorder of steps and checkpoints.
+        trace: trace of communication and computation.
+        store: key-value store shared by all ranks; without one, there are no heartbeats or point-to-point connections.
+        device: device of the tensors that are sent.
+        timeout: seconds to wait for a message on a point-to-point connection.
         on_lost: see `HeartbeatMonitor`.
     """
 
@@ -102,11 +102,12 @@ class ProcessNode(RealRank, Communication):
         return self._step + 1, self._calls
 
     def _state(self) -> tuple[int, int, str]:
+        """Return this rank's (step, communication calls, activity) for its heartbeat."""
         others = self._activity != _COMPUTING and not self.has_one_coroutine()
         return self._step + 1, self._calls, self._activity + (_BESIDE_OTHERS if others else "")
 
     def now(self) -> float:
-        """Return real seconds since the run began; time between a crash and the resumption does not count."""
+        """Return wall time in seconds since the run began, excluding downtime between a crash and the resumption."""
         return self._seconds_before + time.perf_counter() - self._began
 
     # What communication needs of the worker, for all ranks and for groups (`Communication`).
@@ -138,7 +139,9 @@ class ProcessNode(RealRank, Communication):
     def connections(self) -> PeerConnections:
         if self._peers is None:
             if self._store is None:
-                raise RunError("messages with a tag from 1 need a store that all ranks share", "ProcessNode(store=...)")
+                raise RunError(
+                    "messages with a tag of 1 or more need a store that all ranks share", "ProcessNode(store=...)"
+                )
             self._peers = PeerConnections(self.rank, self.size, PrefixStore("sessions", self._store), self.timeout)
         return self._peers
 
@@ -146,7 +149,7 @@ class ProcessNode(RealRank, Communication):
         """Disconnect peers that have failed.
 
         Raises:
-            RunError: if a background coroutine of this rank has failed, for which it would wait in vain.
+            RunError: if a background coroutine of this rank has failed, since waiting would then be futile.
         """
         if self._coroutines.error is not None:
             error = self._coroutines.error
@@ -210,13 +213,13 @@ class ProcessNode(RealRank, Communication):
         )
 
     def compare_with_peers(self, what: str, value: int) -> dict[int, int | None]:
-        """Return the numbers that all ranks give, by rank, without a call that could meet another one of a peer.
+        """Gather one integer from each rank through the store, so that it can't be mixed up with a pending collective.
 
         Args:
-            what: names the number; every rank calls this once with a name.
+            what: name of the value; every rank calls this once with each name.
 
         Returns:
-            None for a rank that is still in a communication call that this rank never makes.
+            The values by rank; None for a rank that is still in a communication call that this rank never makes.
         """
         found: dict[int, int | None] = {self.rank: value}
         if self._store is None or self.heartbeats is None:
@@ -282,7 +285,7 @@ class ProcessNode(RealRank, Communication):
 
 
 def _refuse(ranks: Sequence[int], left: Mapping[int, str]) -> None:
-    """Raise an error that names those of the ranks that have left, with the reasons."""
+    """Raise an error if any of `ranks` is in `left`, which maps departed ranks to the reasons."""
     found = [f"rank {rank} has left: {left[rank]}" for rank in ranks if rank in left]
     if found:
         raise RuntimeError("; ".join(found))

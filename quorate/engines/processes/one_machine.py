@@ -19,7 +19,9 @@ from quorate.engines.processes.memory_files import create_file
 from quorate.engines.processes.shared_memory import SharedMemory
 
 VARIABLE = "QUORATE_SHARED_MEMORY"
-"""The environment variable that is 0 if processes of one machine shall use the network all the same."""
+"""The environment variable that, if set to 0, makes processes on one machine use the network instead of shared
+memory.
+"""
 MOST = 16  # processes: all read the tensors of all
 _POLL = 0.002  # seconds between two reads of the store
 _TOKEN = 16  # bytes
@@ -27,14 +29,14 @@ _used: list[SharedMemory] = []
 
 
 def connect(rank: int, size: int, store: Store, timeout: float) -> dict[int, socket.socket] | None:
-    """Connect some processes by Unix sockets; each calls this.
+    """Connect all ranks to each other by Unix sockets; every rank calls this.
 
     Returns:
-        A socket to each other rank; None if they don't share a machine and its network. Also None if they are too many,
-        or one can't create shared memory, which rank 0 says.
+        A socket to each other rank; None if they don't share a machine and its network. Also None if there are too many
+        ranks, or one can't create shared memory; rank 0 then prints the reason.
 
     Raises:
-        RuntimeError: if not all do so in time.
+        RuntimeError: if not all ranks call this in time.
     """
     if not 2 <= size <= MOST:
         if size > MOST and rank == 0 and _all_here(size) and _machine() is not None:
@@ -91,11 +93,12 @@ def _find_problem() -> str:
 
 @cache  # once for each cause
 def _report_fallback(cause: str) -> None:
+    """Print, once for each cause, that all-reduces use gloo instead of shared memory."""
     print(f"all-reduces use gloo, which is slower than shared memory ({cause})", file=sys.stderr, flush=True)
 
 
 def _exchange(rank: int, size: int, store: Store, own: dict[str, str], timeout: float) -> list[dict[str, Any]]:
-    """Return what all ranks tell of themselves."""
+    """Publish this rank's connection details in the store, and return those of all ranks."""
     store.set(f"memory/{rank}", json.dumps(own))
     keys, until = [f"memory/{each}" for each in range(size)], time.monotonic() + timeout
     while not store.check(keys):
@@ -106,7 +109,7 @@ def _exchange(rank: int, size: int, store: Store, own: dict[str, str], timeout: 
 
 
 def _machine() -> str | None:
-    """Return what is equal for processes of one machine between which no link is laid out; None to use the network."""
+    """Return an id shared by one user's processes in one network namespace of a machine; None to use the network."""
     with suppress(OSError):
         if os.environ.get(VARIABLE) == "0":
             return None
@@ -117,13 +120,13 @@ def _machine() -> str | None:
 
 
 def _is_own_user(peer: socket.socket) -> bool:
-    """Return whether a process of this user is at the other end (`man 7 unix`, SO_PEERCRED)."""
+    """Return whether the process at the other end of a Unix socket has the same user (`man 7 unix`, SO_PEERCRED)."""
     _, user, _ = struct.unpack("3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
     return bool(user == os.getuid())
 
 
 def begin(rank: int, size: int, store: Store, timeout: float) -> None:
-    """Give a new default process group shared memory, if all its ranks can have it; raises what `connect` does."""
+    """Set up shared memory for a new default process group, if all its ranks can use it; raises like `connect`."""
     end()
     if (peers := connect(rank, size, store, timeout)) is not None:
         _used.append(SharedMemory(rank, peers, timeout))

@@ -1,4 +1,4 @@
-"""Messages of several tensors over a process group, whose calls take one tensor each."""
+"""Packs messages of several tensors for a process group, whose calls take one tensor each."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def split(packed: Tensor, like: Message) -> Message:
 
 
 def type_signature(message: Message) -> int:
-    """Return a hash of a message's shapes and dtypes, by which a receiver recognises what it expects."""
+    """Return a hash of a message's shapes and dtypes, which the receiver compares with the one that it expects."""
     return int.from_bytes(blake2b(described(message).encode(), digest_size=8).digest(), "big") >> 1
 
 
@@ -89,11 +89,11 @@ class GroupSend:
     """A message that is being sent to a rank: its type signature, then its bytes.
 
     Args:
-        dst: its number in the process group.
-        unawaited: takes over if nobody waits for this one.
+        dst: the receiver's rank within the process group.
+        unawaited: keeps the send alive if nobody waits for it.
         check: raises an error if the receiver has failed.
         group: returns the process group for tensors on a device; None for the default one.
-        timeout: for each tensor; None for that with which the process group was initialised.
+        timeout: timeout for each tensor; None for the process group's default.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class GroupSend:
         self._sending = Sending(works, tensors, unawaited, check, size_in_bytes(message), timeout)
 
     def wait(self) -> None:
-        """Block until the message may be written to."""
+        """Block until the message's tensors may be modified again."""
         self._sending.wait()
 
 
@@ -122,7 +122,7 @@ class GroupReceive:
     Args:
         check: raises an error if the sender has failed.
         group, timeout: see `GroupSend`.
-        ranks: the group's, by their numbers in the whole run.
+        ranks: global ranks of the group's members.
     """
 
     def __init__(
@@ -176,8 +176,8 @@ def gather_ragged(all_gather: AllGather, message: Ragged, like: Message | None) 
     A first all-gather, which is complete when this function returns, distributes the numbers of rows.
 
     Args:
-        all_gather: takes messages of equal size.
-        like: the limit of rows of each tensor; None: that of all ragged messages.
+        all_gather: an all-gather function that requires messages of equal size.
+        like: template that limits the rows of each tensor; None applies only the general limit for ragged messages.
 
     Raises:
         RunError: naming the rank whose message is too long.
@@ -202,7 +202,7 @@ def _block(work: Work[list[Message]]) -> None:
 
 
 def _template(message: Ragged, like: Message | None, rank: int, rows: list[int]) -> Ragged:
-    """Return tensors without memory of the shapes that a rank's message has.
+    """Return meta tensors with the shapes of a rank's ragged message, given its numbers of rows.
 
     Raises:
         RunError: if it has more rows, or bytes, than it may have.

@@ -1,7 +1,7 @@
 """Point-to-point connections of real workers: the failure of one worker ends its own connections and no others.
 
 A process group in which a call has failed or timed out can't be used again, and a pending call can't be cancelled. So
-each pair of workers that exchanges messages of tags from 1 has a gloo group of its own. A thread on either side
+each pair of workers that exchanges messages with tags above 0 has a gloo group of its own. A thread on either side
 receives all the time, and the program takes the messages from a `Mailbox`.
 
 A message is a header and payloads (`framing`). Receives for the next header and for the next payloads of each tag are
@@ -45,9 +45,9 @@ from quorate.engines.processes.packing import type_signature
 from quorate.engines.processes.unawaited_sends import Sending, UnawaitedSends
 
 GROUP_TAG = 0
-"""The tag of messages over the process group; those of any other tag go over a connection of the two workers."""
+"""The tag of messages over the process group; messages with any other tag use a point-to-point connection."""
 GATHER_TAG = 1 << 20
-"""The tag of all-gathers over connections of two workers, and the largest one but for the offsets of groups."""
+"""The tag of all-gathers over point-to-point connections; also the largest tag, before a group's offset is added."""
 
 _HEADER, _UNUSED = 0, 2  # gloo's tags: of headers; of messages that are never sent
 _CLOSE = -1  # in place of the tag, in the last header of a connection
@@ -103,7 +103,7 @@ class PeerConnections:
     def send(
         self, dst: int, message: Message, tag: int, check: Callable[[], None] = lambda: None
     ) -> Callable[[], None]:
-        """Start to send; the function that is returned waits until the message may be written to.
+        """Start sending a message, and return a function that waits until its tensors may be modified again.
 
         Args:
             check: raises an error if the receiver has failed.
@@ -139,6 +139,7 @@ class PeerConnections:
         return wait
 
     def _closed(self, peer: int, reason: str = _CLOSED) -> Departed:
+        """Disconnect a peer, and return the `Departed` error for the caller to raise."""
         self.disconnect(peer, reason)
         return Departed(peer, reason)
 
@@ -162,7 +163,7 @@ class PeerConnections:
         self._receive(peer, receiver.run)
 
     def _receive(self, peer: int, run: Callable[[], None]) -> None:
-        """Run a receiving thread, and report its error to the program."""
+        """Run a receive loop, and pass any error on to the program through the mailbox."""
         try:
             run()
         except QuorateError as error:
@@ -232,17 +233,18 @@ class _Receiver:
         self._posting, self._start = threading.Lock(), start  # the lock is for receives of payloads
 
     def _post_header(self, header: framing.Header) -> None:
+        """Post a receive for the next message header, into `header`."""
         self._headers.append((header, self._pair.recv([header.tensor], self._other, _HEADER)))
 
     def _post(self, key: _PayloadKey, count: int = 1) -> None:
-        """Post receives until so many are pending for a payload."""
+        """Post receives for a payload until `count` of them are pending."""
         posted = self._posted.setdefault(key, deque())
         while len(posted) < count:
             buffer = self._buffers.take(key.size)
             posted.append((buffer, self._pair.recv([buffer], self._other, _gloo_tag(key))))
 
     def _post_expected(self) -> None:
-        """Post receives for the messages that the program expects, in the sizes of the last ones."""
+        """Post receives for the payloads of messages that the program expects, sized like the most recent ones."""
         expected = self._mailbox.expected_from(self._peer)
         with self._posting:
             for (tag, signature), like in expected.items():
@@ -296,7 +298,7 @@ class _Receiver:
         return type(like)(framing.decode(header, received, in_header, shapes))
 
     def _payload(self, key: _PayloadKey, size: int) -> Tensor:
-        """Receive a payload; return its buffer, which may be longer."""
+        """Receive a payload and return its buffer, which may be longer than `size`."""
         with self._posting:
             self._post(key)
             buffer, work = self._posted[key].popleft()
@@ -304,7 +306,7 @@ class _Receiver:
         return buffer
 
     def _hold(self, header: framing.Header, tag: int, signature: int) -> None:
-        """Keep an unexpected message, with its payloads if there is room for them."""
+        """Store an unexpected message in the mailbox, and receive its payloads now if there is room for them."""
         sizes, payloads = header.buffer_sizes, None
         if sizes is not None and self._mailbox.has_room(self._peer, tag, sizes):
             keys = (_PayloadKey(tag, signature, number, size) for number, size in enumerate(sizes))
@@ -342,7 +344,7 @@ def _wait(work: Any, on_timeout: str) -> None:
 
 
 def _gloo_tag(key: _PayloadKey) -> int:
-    """Return gloo's tag for a payload: a hash, so that no payload matches the receive of one of another size.
+    """Return gloo's tag for a payload: a hash of its key, so that it never matches a receive of a different size.
 
     gloo aborts the process if a message is longer than the buffer that it matches.
     """

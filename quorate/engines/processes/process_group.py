@@ -44,8 +44,8 @@ def torchrun_store(timeout: float) -> tuple[Store, Store]:
     """Connect to torchrun's store; if it has none, rank 0 starts one.
 
     Returns:
-        A part that survives torchrun's restarts, and one for this attempt only: otherwise restarted workers would read
-        the addresses of failed ones.
+        Two prefixed stores: one that survives torchrun's restarts, and one for this attempt only, so that restarted
+            workers don't read the addresses of failed ones.
     """
     hosts = os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
     store = TCPStore(
@@ -64,13 +64,13 @@ def torchrun_store(timeout: float) -> tuple[Store, Store]:
 
 
 def _agreed_attempt(store: Store, rank: int, size: int, timeout: float) -> str:
-    """Return a name for this start of all processes, on which they agree.
+    """Agree with all other processes on a unique name for this launch attempt, and return it.
 
-    Agents on several machines count restarts each for itself. So every process writes a token of its own, rank 0
-    proposes the tokens that it finds, and all begin when each has found its own among them.
+    The torchrun agents of different machines count restarts independently. So every process writes its own token, rank
+    0 proposes the tokens that it finds, and all begin when each has found its own among them.
 
     Raises:
-        RunError: if not all processes come in time.
+        RunError: if not all processes start in time.
     """
     token, until, proposed = token_hex(8), time.monotonic() + timeout, ""
     store.set(f"start/{rank}", token)
@@ -99,12 +99,12 @@ def join(rank: int, size: int, store: Store, address: str, device: str, timeout:
     """Initialise the default process group.
 
     Args:
-        store: for the rendezvous.
-        address: of another rank or of the store; the network interface of the route to it is used.
+        store: the store for the rendezvous.
+        address: address of another rank or of the store; the network interface of the route to it is used.
         timeout: seconds to wait for the other ranks, and for later calls.
 
     Returns:
-        A part of the store for a `ProcessNode`.
+        A prefixed store for a `ProcessNode`.
 
     Raises:
         RunError: if not all ranks join or can connect, or there is no such device.

@@ -1,4 +1,4 @@
-"""What ranks in real time have in common, whatever carries their messages."""
+"""The base class of ranks that run in real time, independent of how their messages are transported."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ class RealRank:
         """Defer a function until its result is awaited, or until the program waits for anything else."""
 
         def timed() -> T:
+            """Call the function, and record its time and samples in the trace."""
             start = self.now()
             try:
                 result = function(*args)

@@ -1,6 +1,6 @@
-"""Comparison of what must be the same on all workers, before the lengths of their messages depend on it.
+"""Checks that values are the same on all workers, before the lengths of their messages depend on them.
 
-A collective of tensors with other lengths makes gloo abort the process, without a Python exception.
+A collective on tensors of different lengths makes gloo abort the process, without a Python exception.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateError
 
 
 def require_same_model(model: nn.Module) -> None:
-    """Refuse models with other names, shapes or dtypes than on rank 0; all workers must call this.
+    """Raise unless the model's tensor names, shapes and dtypes equal rank 0's; all workers must call this.
 
     Raises:
         QuorateError: on all workers.
@@ -28,14 +28,14 @@ def require_same_model(model: nn.Module) -> None:
 
 
 def require_same(facts: Mapping[str, str], hint: str, device: torch.device | str = "cpu") -> None:
-    """Refuse facts that differ from those on rank 0; all workers must call this with the same names.
+    """Raise unless each text in `facts` equals rank 0's; all workers must call this with the same keys.
 
     Args:
-        facts: texts by what they describe.
-        device: of the process group's tensors.
+        facts: the texts to compare, keyed by a description for the error message.
+        device: device of the process group's tensors.
 
     Raises:
-        QuorateError: on all workers, with what differs on which ranks.
+        QuorateError: on all workers; it says what differs on which ranks.
     """
     digests = [int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big") for text in facts.values()]
     mine = torch.tensor(digests, device=device)

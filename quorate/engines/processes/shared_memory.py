@@ -28,19 +28,19 @@ from quorate.engines.processes.memory_files import create_file, map_file
 from quorate.engines.simulator.collectives import chunk_length
 
 SUMMED = (torch.float32, torch.float64)
-"""The dtypes of tensors that are added up here."""
+"""The dtypes for which all-reduces can go through shared memory."""
 _MESSAGE = struct.Struct("<BQQQ")  # kind, number of the all-reduce, number of the sender's buffer, bytes
 _BUFFER, _FREED, _READY, _ADDED = range(4)
-_PIECE = 1 << 16  # entries that are added up at a time: what stays in a processor's cache
+_PIECE = 1 << 16  # elements that are summed at a time; they fit in the CPU cache
 _SMALLEST = 1 << 12  # bytes of a buffer
 _RETRY = 0.002  # seconds between two attempts to send a file descriptor
 
 
 class SharedMemory:
-    """This process's part in the all-reduces of a group on one machine, which all processes start in one order.
+    """One process's end of shared-memory all-reduces on a machine; all processes must start them in the same order.
 
     Args:
-        rank: this process's.
+        rank: this process's rank.
         peers: a connected Unix socket to each other rank.
         timeout: seconds to wait for the others.
     """
@@ -70,10 +70,10 @@ class SharedMemory:
         return self._new_buffer(numel * dtype.itemsize).view(dtype)
 
     def _new_buffer(self, size: int) -> Tensor:
-        """Return memory of so many bytes that all processes map.
+        """Allocate a shared buffer of `size` bytes, and send it to all other processes to map.
 
         Raises:
-            RuntimeError: if there is none; then the all-reduces of the other processes fail, too.
+            RuntimeError: if the allocation fails; then the all-reduces of the other processes fail, too.
         """
         with contextlib.ExitStack() as stack:
             try:
@@ -93,12 +93,12 @@ class SharedMemory:
         return buffer
 
     def _forget(self, address: int, number: int) -> None:
-        """Have the others unmap a buffer that is no longer used here."""
+        """Tell the other processes to unmap a buffer that this process no longer uses."""
         del self._own[address]
         self._tell(_FREED, 0, number)
 
     def all_reduce(self, tensor: Tensor) -> SharedSum:
-        """Start to add up the tensors of all ranks, of one shape and dtype; the result is written into `tensor`."""
+        """Start summing the tensors of all ranks, of one shape and dtype; the result is written into `tensor`."""
         tensor = tensor.detach()  # gloo writes to parameters, too
         lies_there = tensor.is_contiguous() and self._own.get(tensor.data_ptr(), (0, -1))[1] == tensor.nbytes
         buffer = tensor.view(-1).view(torch.uint8) if lies_there else self._free_buffer(tensor.nbytes)
@@ -112,30 +112,33 @@ class SharedMemory:
         return current
 
     def _free_buffer(self, size: int) -> Tensor:
-        """Return a buffer of at least so many bytes, and next to no more pages than these need."""
+        """Return an unused shared buffer of `size` bytes rounded up to a power of two, allocating one if needed."""
         size = max(_SMALLEST, 1 << (size - 1).bit_length())
         return self._free[size].pop() if self._free[size] else self._new_buffer(size)
 
     def end(self, current: SharedSum, buffer: Tensor | None) -> None:
-        """Forget a sum that is complete on all ranks, and reuse its buffer, if there is one."""
+        """Remove an all-reduce that is complete on all ranks, and return its buffer, if any, to the pool."""
         with self._lock:
             del self._sums[current.number]
         if buffer is not None:
             self._free[buffer.nbytes].append(buffer)
 
     def _sum(self, number: int) -> SharedSum:
-        """Return an all-reduce, which another process may have started first; the lock must be held."""
+        """Return the all-reduce with this number, which another process may have started first; hold the lock."""
         if number not in self._sums:
             self._sums[number] = SharedSum(self, number)
             self._sums[number].lose(self._left)
         return self._sums[number]
 
     def _tell(self, kind: int, number: int, buffer: int = 0, size: int = 0) -> None:
+        """Send a control message to all other ranks."""
         for rank in self._peers:
             self._send(rank, _MESSAGE.pack(kind, number, buffer, size))
 
     def _send(self, rank: int, message: bytes, file: int | None = None) -> None:
-        """Send a message; if it is lost although the peer runs, all all-reduces fail."""
+        """Send a rank a control message, and optionally a file descriptor; failing to reach a live rank aborts all
+        sums.
+        """
         try:
             if file is None:
                 self._peers[rank].sendall(message)
@@ -156,21 +159,22 @@ class SharedMemory:
                 peer.shutdown(socket.SHUT_RDWR)
 
     def _describe(self, error: Exception) -> str:
-        """Return the message of this rank's own failure."""
-        return f"rank {self.rank} can't use shared memory ({error}); QUORATE_SHARED_MEMORY=0 does without it"
+        """Return the error message for this rank's failure to use shared memory."""
+        return f"rank {self.rank} can't use shared memory ({error}); set QUORATE_SHARED_MEMORY=0 to run without it"
 
     def _note(self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0) -> bool:
-        """Note how far a rank is; return whether this rank has to add up its chunk now."""
+        """Record a rank's progress in an all-reduce; return whether this rank should sum its chunk now."""
         with self._lock:
             return current.note(rank, kind == _ADDED, buffer, size)
 
     def _add_chunk(self, current: SharedSum) -> None:
+        """Sum this rank's chunk of an all-reduce, and notify the other ranks."""
         current.add_chunk()
         self._tell(_ADDED, current.number)
         self._note(self.rank, _ADDED, current)
 
     def _add(self) -> None:
-        """Add up chunks, on a thread of its own: the one that reads must not wait until others read."""
+        """Sum queued chunks on a separate thread, so that the receiving thread never blocks on sending."""
         while (current := self._adding.get()) is not None:
             try:
                 self._add_chunk(current)
@@ -179,7 +183,7 @@ class SharedMemory:
             del current  # and its buffers, before the next one comes
 
     def _receive(self) -> None:
-        """Take the messages of all peers until they have ended."""
+        """Receive and handle the control messages of all peers until their connections close."""
         with selectors.DefaultSelector() as selector:
             for rank, peer in self._peers.items():
                 selector.register(peer, selectors.EVENT_READ, rank)
@@ -215,6 +219,7 @@ class SharedMemory:
             self._adding.put(current)
 
     def _lose(self, rank: int, why: str) -> None:
+        """Record that a rank has left, and fail the all-reduces that still need it."""
         with self._lock:
             self._left[rank] = why
             for current in self._sums.values():
@@ -255,7 +260,7 @@ class SharedSum:
         return self._buffer[: self._tensor.nbytes].view(self._tensor.dtype).view(self._tensor.shape)
 
     def note(self, rank: int, added: bool, buffer: Tensor | None, size: int) -> bool:
-        """Note that a rank's tensor is ready, or that it has added up its chunk; return whether this one can do so."""
+        """Record that a rank's tensor is ready, or its chunk summed; return whether this rank can now sum its own."""
         if added:
             self._added.add(rank)
         elif buffer is not None:
@@ -269,7 +274,7 @@ class SharedSum:
         return is_last and not self._problem
 
     def lose(self, left: Mapping[int, str]) -> None:
-        """Fail if a rank has left before it has done its part."""
+        """Fail this all-reduce if a rank in `left` has departed before summing its chunk."""
         if needed := [why for rank, why in left.items() if rank not in self._added]:
             self._fail("; ".join(dict.fromkeys(needed)))
 
@@ -328,7 +333,7 @@ def _send_with_file(peer: socket.socket, message: bytes, file: int, timeout: flo
 
 
 def receive_with_file(peer: socket.socket, size: int) -> tuple[bytes, list[int]]:
-    """Wait for so many bytes, and the file descriptor that may come with them.
+    """Receive exactly `size` bytes, and the file descriptor that may come with them.
 
     Raises:
         EOFError: if the other process has closed the connection.

@@ -1,4 +1,4 @@
-"""The sockets of a process group, to abort it: gloo can't cancel a pending call.
+"""Finds a process group's sockets in order to abort it, since gloo can't cancel a pending call.
 
 When a socket is shut down here, gloo takes the peer for disconnected: pending calls fail on both sides.
 """
@@ -30,8 +30,8 @@ class GroupSockets:
     """The sockets that were connected while a process group was initialised.
 
     Args:
-        before: `connected_sockets()` before that.
-        ports: of other services, to which this process may have reconnected meanwhile.
+        before: the result of `connected_sockets()` before the initialisation.
+        ports: ports of other services to ignore, to which this process may have reconnected meanwhile.
     """
 
     def __init__(self, before: dict[str, int], ports: set[int]) -> None:
@@ -43,7 +43,7 @@ class GroupSockets:
                     self._held[name] = descriptor
 
     def shut_down(self) -> None:
-        """Shut down those that are still open; may be called from any thread, and repeatedly."""
+        """Shut down the group's sockets that are still open; may be called from any thread, and repeatedly."""
         for name, descriptor in self._held.items():
             with contextlib.suppress(OSError):
                 if os.readlink(f"{_DESCRIPTORS}/{descriptor}") == name:

@@ -1,4 +1,4 @@
-"""Standstills of two real workers: one waits for a message that the other only sends when an earlier one is received.
+"""Detects deadlocks in which a real worker waits for a message that is stuck behind an unreceived earlier one.
 
 This happens where a program waits for sends of more than `mailbox` has room for, and its peer receives them in another
 order. MPI calls such a program unsafe.
@@ -19,29 +19,29 @@ _PERSISTS = 5.0  # seconds: more than the age of any heartbeat of a rank that co
 
 
 def sending(rank: int, tag: int) -> str:
-    """Return how errors and heartbeats name a send."""
+    """Return the description of a send that errors and heartbeats use."""
     return f"send to rank {rank} (tag {tag})"
 
 
 class WaitingWorker(Protocol):
-    """What a worker knows of its own program and of its peers'."""
+    """The interface through which deadlock detection inspects a worker's own program and its peers."""
 
     @property
     def rank(self) -> int:
-        """Its number in the whole run."""
+        """The worker's global rank."""
 
     def has_one_coroutine(self) -> bool:
-        """Return whether nothing of its program goes on while it waits."""
+        """Return whether the worker's program has no background coroutine that could run while it waits."""
 
     def peer_waits_in(self, peer: int, call: str) -> bool:
-        """Return whether another worker, which has one coroutine, waits in a call."""
+        """Return whether another worker is blocked in the named call, with no background coroutine."""
 
 
 class StandstillCheck:
-    """Finds out whether a receive waits in vain.
+    """Detects that a receive is deadlocked.
 
     Args:
-        tag: with the offset of its group.
+        tag: the receive's tag, including the offset of its group.
     """
 
     def __init__(self, worker: WaitingWorker, mailbox: Mailbox, src: int, tag: int) -> None:
@@ -49,10 +49,10 @@ class StandstillCheck:
         self._since: float | None = None
 
     def check(self) -> None:
-        """To be called about once a second while the receive waits.
+        """Raise if the receive has been deadlocked for several seconds; call this about once a second while it waits.
 
         Raises:
-            QuorateError: if the message can't come, with both ranks, the tags, and what to do.
+            QuorateError: if the message can't arrive; it names both ranks, the tags, and what to do.
         """
         cause = self._cause()
         if cause is None:
@@ -67,7 +67,7 @@ class StandstillCheck:
             )
 
     def _cause(self) -> tuple[str, int] | None:
-        """Return why the message can't come, and the tag to receive; None if it may come."""
+        """Return why the message can't arrive, and which tag to receive first; None if it may still arrive."""
         if not self._worker.has_one_coroutine():
             return None
         rank, src = self._worker.rank, self._src

@@ -1,6 +1,6 @@
-"""How real workers agree on the step after which they write a checkpoint and stop.
+"""Lets real workers agree on the step after which they write a checkpoint and stop.
 
-They use the key-value store, from a thread beside the training, so that the steps need no further message.
+They use the key-value store from a background thread, so that training steps need no extra message.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from torch.distributed.distributed_c10d import Store
 
 
 class StopAgreement:
-    """One rank's part; no method waits for other ranks, and each raises a RuntimeError if the store has ended.
+    """One rank's side of the stop protocol; no method blocks, and each raises RuntimeError if the store has ended.
 
     Args:
         store: A store that the ranks use for nothing else.
@@ -30,15 +30,15 @@ class StopAgreement:
             self._store.set("stop", "")
 
     def is_stopping(self) -> bool:
-        """Return whether the run stops."""
+        """Return whether the ranks have decided to stop the run."""
         return bool(self._store.check(["stop"]))
 
     def report_reached(self, step: int) -> None:
-        """Tell the others the last step of which this rank's program knows whether it has a checkpoint."""
+        """Publish the last step for which this rank's program has already decided whether to write a checkpoint."""
         self._store.compare_set(f"reached/{self._rank}", "", str(step))  # all must read the same value
 
     def furthest(self) -> int | None:
-        """Return the largest step of `report_reached`; None until all ranks have called it."""
+        """Return the largest step that any rank has passed to `report_reached`; None until all ranks have called it."""
         keys = self._keys("reached")
         return max(int(self._store.get(key)) for key in keys) if self._store.check(keys) else None
 

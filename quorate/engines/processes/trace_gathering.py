@@ -1,4 +1,4 @@
-"""One summary of the traces of all real workers."""
+"""Merges the traces of all real workers into one summary."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ def collect_trace(trace: Trace, rank: int, store: Store, failed: Callable[[], Co
 
 
 def _joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the trace summaries of all ranks into the summary of the whole run."""
     workers = [part["workers"][rank] for rank, part in enumerate(parts)]
     received: dict[int, int] = {}
     for _, dst, count, _ in (link for part in parts for link in part["links"]):

@@ -25,12 +25,12 @@ class Sending:
     """A message that is being sent.
 
     Args:
-        works: torch's.
-        content: what they read.
-        unawaited: takes over if this object is dropped before `wait` was called.
+        works: torch's work handles of the sends.
+        content: the memory that the sends read, which must stay alive.
+        unawaited: keeps the send alive if this object is dropped before `wait` is called.
         check: raises an error if the receiver has failed.
-        size: of the content, in bytes.
-        timeout: for each of the works; None for that with which the process group was initialised.
+        size: size of the content in bytes.
+        timeout: timeout for each work handle; None for the process group's default.
     """
 
     def __init__(
@@ -48,11 +48,11 @@ class Sending:
         self._dropped.atexit = False
 
     def wait(self) -> None:
-        """Block until the message may be written to.
+        """Block until the message's tensors may be modified again.
 
         Raises:
             RuntimeError: if the connection breaks, or times out.
-            Exception: of `check`.
+            Exception: whatever `check` raises.
         """
         self._dropped.detach()
         if self._size <= SENT_AT_ONCE and self._unawaited.thread is None:  # else it may be behind a larger message
@@ -66,7 +66,7 @@ class Sending:
 
 
 class UnawaitedSends:
-    """The sends of a connection that nobody awaits."""
+    """Keeps a connection's unawaited sends alive until they are complete."""
 
     def __init__(self) -> None:
         self._sends: SimpleQueue[tuple[Sequence[Any], Any, Callable[[], None]] | None] = SimpleQueue()
@@ -74,17 +74,19 @@ class UnawaitedSends:
         """None until there is such a send."""
 
     def add(self, works: Sequence[Any], content: Any, check: Callable[[], None]) -> None:
-        """Keep a send; this is called while garbage is collected, when a lock might be held already."""
+        """Queue a send to be kept alive; this runs during garbage collection, when a lock might already be held."""
         self._sends.put((works, content, check))
 
     def release(self) -> None:
-        """Let go of the memory of those that are complete, now and from now on."""
+        """Start the thread that waits for queued sends and frees their memory, if there are any and it is not
+        running.
+        """
         if self.thread is None and not self._sends.empty():
             self.thread = threading.Thread(target=self._run, name="quorate-unawaited-sends", daemon=True)
             self.thread.start()
 
     def close(self) -> None:
-        """Let the thread end after the sends that there are."""
+        """Make the thread exit once the queued sends are complete."""
         self.release()
         self._sends.put(None)
 

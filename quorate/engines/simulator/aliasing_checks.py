@@ -1,4 +1,4 @@
-"""Checks of who may write to a tensor: shared tensors are copied, and tensors that were given away are poisoned.
+"""Detects illegal writes to tensors: shared tensors are copied, and donated tensors are overwritten with NaN.
 
 A correct program gives the same bits with and without the checks; a wrong one stops, or computes NaN.
 """
@@ -21,7 +21,7 @@ _READING = {"send": "sending", "all_gather": "sending", "compute": "computing wi
 
 
 class AliasingChecker:
-    """Checks the tensors of all ranks of a simulation."""
+    """Detects in-place writes to shared, in-flight or donated tensors, for all ranks of a simulation."""
 
     def __init__(self) -> None:
         self._received: dict[int, deque[tuple[Tensor, int, str]]] = {}
@@ -32,24 +32,24 @@ class AliasingChecker:
         return map_tree(Tensor.clone, tree)
 
     def received(self, rank: int, source: str, message: Message) -> Message:
-        """Return a rank's own copy of a message, which is checked for writes."""
+        """Return a rank's own copy of a received message, and watch that copy for writes."""
         own = _clones(message)
         received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
         received.extend((tensor, tensor._version, source) for tensor in own)
         return own
 
     def lent(self, rank: int, future: Future[Any], given: Any) -> None:
-        """Check the tensors that a call reads for writes until it is complete."""
+        """Start watching the tensors that a call reads, to detect writes before the call is complete."""
         self.check(rank)
         tensors: list[Tensor] = []
         _for_each(given, tensors.append)
         self._lent[id(future)] = tensors, [tensor._version for tensor in tensors]
 
     def returned(self, rank: int, future: Future[Any]) -> None:
-        """End a call's reading of its tensors.
+        """Stop watching a completed call's input tensors, and raise if one was modified meanwhile.
 
         Raises:
-            RunError: if one was written to meanwhile; it names the rank and the place of the call.
+            RunError: if a tensor was modified; it names the rank and the source location of the call.
         """
         tensors, versions = self._lent.pop(id(future), ([], []))
         if [tensor._version for tensor in tensors] != versions:
@@ -60,12 +60,12 @@ class AliasingChecker:
             )
 
     def sent(self, rank: int, future: Future[Any], message: Message) -> Message:
-        """Return a copy to send; the original is checked for writes until it has left."""
+        """Return a copy of a message to send, and watch the original for writes until the send is complete."""
         self.lent(rank, future, message)
         return _clones(message)
 
     def contributed(self, rank: int, future: Future[Any], given: Any) -> Any:
-        """Return a copy of what a rank gives to a collective, and poison the tensor of an all-reduce."""
+        """Return a copy of a rank's input to a collective; the original input of an all-reduce is poisoned."""
         if future.method != "all_reduce":
             return self.sent(rank, future, given)
         self.check(rank)
@@ -98,6 +98,9 @@ class AliasingChecker:
                 )
 
     def _poison(self, rank: int, tensor: Tensor) -> None:
+        """Overwrite a donated tensor with NaN (0 if not floating-point), so that any later use shows, and stop watching
+        it.
+        """
         tensor.fill_(float("nan") if tensor.is_floating_point() else 0)
         received = self._received.get(rank)
         if received is not None:

@@ -19,7 +19,7 @@ from quorate.core.trees import Tree, leaves, map_tree
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Update, is_flat
 
-_CACHED = 1 << 22  # entries of parameters in one pass: what stays near the processor's caches
+_CACHED = 1 << 22  # parameter elements in one pass; roughly what fits in the CPU caches
 _MOST_PARAMETERS = 60_000  # above, one pass for many replicas was slower than one by one, on two cores
 
 
@@ -33,15 +33,15 @@ class Request(NamedTuple):
 
 @dataclass
 class Batching:
-    """Runs computations together, as far as allowed.
+    """Runs the computations of simulated workers in batches, where that is allowed.
 
     Args:
-        exact: every result has the bits of a computation of its own.
+        exact: whether every result must be bit-identical to that of a separate computation.
     """
 
     exact: bool
     reasons: dict[str, None] = field(default_factory=dict)
-    """Why gradients were computed one by one after all; for the run's record."""
+    """The reasons why gradients fell back to being computed one by one; for the run's record."""
     owners: int | None = None
     """The number of ranks, if nothing else holds their parameters and optimizer's state: an update that all of them
     request with the same tensors then works in place. None: each update works on copies."""
@@ -66,7 +66,9 @@ class Batching:
         return results
 
     def _group(self, request: Request) -> tuple[Any, ...] | None:
-        """Return what is equal for requests that run together, the way first; None for one that runs on its own."""
+        """Return a key, starting with the kind, that is equal for requests that can be batched; None if it runs
+        alone.
+        """
         function, args = request.function, request.args
         if isinstance(function, Update) and request.donate:
             return ("update", id(function.layout), id(function.optimizer), args[0].shape, args[3:])
@@ -75,6 +77,7 @@ class Batching:
         return None
 
     def _run_group(self, kind: str, requests: list[Request]) -> list[Any]:
+        """Run requests of one kind ("update" or "gradient") as a batch, and return their results in order."""
         if kind == "update":
             update, first = cast(Update, requests[0].function), requests[0].args
             if len(requests) == self.owners and all(_are_same(first, each.args) for each in requests[1:]):
@@ -88,6 +91,7 @@ class Batching:
         return [_run(request) for request in requests]
 
     def _gradients(self, gradient: Gradient, requests: list[tuple[Tensor, Batch]]) -> list[Any]:
+        """Compute several workers' gradients in one vectorised pass, or one by one if that is not possible."""
         from quorate.training.batched_gradients import vectorised
 
         gradient.probe(*requests[0])
@@ -100,7 +104,9 @@ class Batching:
             try:
                 return vectorised(gradient, requests)
             except Exception as error:  # whatever it is, the task raises it again one by one if it is the task's own
-                reason = f"torch.vmap can't take the model: {(str(error) or type(error).__name__).splitlines()[0]}"
+                reason = (
+                    f"torch.vmap does not support the model: {(str(error) or type(error).__name__).splitlines()[0]}"
+                )
         self.reasons[reason] = None
         return [_run(Request(gradient, args, donate=False)) for args in requests]
 
@@ -113,7 +119,7 @@ def _are_same(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
 
 
 def _run_once(request: Request, known: dict[tuple[Any, ...], Any]) -> Any:
-    """Run a request whose arguments are given away, unless an equal one has run."""
+    """Run a request with donated arguments, or reuse the result in `known` of an identical request."""
     identity = _identity(request.args) if isinstance(request.function, Hashable) else None
     if identity is None:
         return _run(request)
@@ -124,6 +130,9 @@ def _run_once(request: Request, known: dict[tuple[Any, ...], Any]) -> Any:
 
 
 def _run(request: Request) -> Any:
+    """Run one request, on copies of its arguments if they are donated; return a `QuorateError` instead of raising
+    it.
+    """
     args = [_copy(arg) for arg in request.args] if request.donate else request.args
     try:
         return request.function(*args)
@@ -138,7 +147,7 @@ def _copy(value: Any) -> Any:
 
 
 def _identity(args: tuple[Any, ...]) -> tuple[int, ...] | None:
-    """Return what is equal for arguments that are the same tensors; None if there is anything else among them."""
+    """Return the ids of all tensors in the arguments, as a key; None if an argument is neither a tensor nor a tree."""
     if not all(isinstance(arg, Tensor | Mapping) for arg in args):
         return None
     return tuple(id(tensor) for arg in args for _, tensor in leaves({"": arg}))
@@ -176,6 +185,7 @@ def _update(update: Update, requests: list[Any], factor: float = 1.0) -> list[An
 
 
 def _step(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float) -> list[tuple[Tensor, Tree]]:
+    """Apply the optimizer to copies of several (parameters, gradient, state) triples, stacked into one call."""
     if len(requests) == 1:
         parameters, gradient, state = requests[0]
         return [update(parameters.clone(), gradient, map_tree(Tensor.clone, state), factor)]

@@ -1,4 +1,4 @@
-"""Collectives of simulated workers: what they cost on the network, and the order in which an all-reduce adds.
+"""Collectives of simulated workers: their cost on the network, and the summation order of an all-reduce.
 
 Floating-point addition commutes but is not associative, so a simulated sum has the bits of a real one only if it is
 taken in the same order. gloo's ring cuts a tensor into one chunk per rank; the sum of chunk c starts at rank c - 1 and
@@ -48,7 +48,7 @@ class CollectiveScheduler:
 
     Args:
         group: the ranks of a group, which are numbered in this order; None for all.
-        count_sends: changes the number of messages that a rank is sending, for the trace of a group's ranks.
+        count_sends: callback (rank, change) that adjusts a rank's number of sends in progress, for a group's trace.
     """
 
     def __init__(
@@ -70,18 +70,20 @@ class CollectiveScheduler:
         self._under_way, self._under_way_since = 0, 0.0
 
     def missing(self, future: Future[Any]) -> list[int]:
-        """Return the ranks that have not called the collective that a call waits for; [] if it is not of this group."""
+        """Return the ranks that have yet to call the collective that `future` waits for; [] if it is another
+        group's.
+        """
         futures = next((each.futures for each in self._pending.values() if future in each.futures), [])
         return [rank for rank, each in zip(self._ranks, futures, strict=False) if each is None]
 
     def join(self, rank: int, given: Any, future: Future[Any]) -> None:
-        """Call a rank's next collective, which starts with the last rank's call.
+        """Add a rank's input to its next collective, which starts once the last rank has called it.
 
         Args:
             given: a tensor to `all_reduce`, or a message to `all_gather`.
 
         Raises:
-            RunError: if another rank has called another collective, or one with a tensor of another shape or dtype.
+            RunError: if another rank has called a different collective, or passed a different shape or dtype.
         """
         number, method = self._calls[rank], future.method
         self._calls[rank] += 1
@@ -101,8 +103,9 @@ class CollectiveScheduler:
             self._start(collective)
 
     def _start(self, collective: PendingCollective) -> None:
-        """Charge a ring: n - 1 hops to gather, and as many before to reduce; each hop pays the latency once.
+        """Start a collective on the simulated network, and schedule its completion.
 
+        It is timed as a ring: n - 1 hops to gather, preceded by as many to reduce; each hop pays the latency once.
         Ragged messages go from every rank to every other one at once instead.
         """
         n, start, transport = self._size, self._loop.clock, self._network.transport
@@ -122,6 +125,7 @@ class CollectiveScheduler:
         in_ring = not ragged
 
         def transferred() -> None:
+            """Add the latencies once the bytes are transferred, trace the collective, and schedule its completion."""
             self._count_under_way(-1)
             hop = self._hop(in_ring)
             latency = hops * hop if ragged else transport.ring_latencies(hops, first_bytes) * hop
@@ -153,6 +157,7 @@ class CollectiveScheduler:
             self._trace.all_busy(self._under_way_since, self._loop.clock)
 
     def _complete(self, collective: PendingCollective) -> None:
+        """Compute a collective's result, and complete the future of every rank with it."""
         futures = [future for future in collective.futures if future is not None]
         if collective.method == "all_reduce":
             scales = [future.arguments for future in futures]
@@ -172,6 +177,7 @@ class CollectiveScheduler:
     def _mismatch(
         self, number: int, collective: PendingCollective, rank: int, given: Any, future: Future[Any]
     ) -> RunError:
+        """Build the error for a rank whose collective call differs from the first rank's."""
         first = collective.futures[collective.first]
         assert first is not None
         alike = first.method == future.method
@@ -187,7 +193,7 @@ class CollectiveScheduler:
 
 
 def _alike(first: Any, given: Any) -> bool:
-    """Return whether tensors, or messages, can take part in one collective: only ragged ones differ in size."""
+    """Return whether two inputs can take part in the same collective; only ragged messages may differ in size."""
     if isinstance(first, Tensor):
         return bool(first.shape == given.shape and first.dtype == given.dtype)
     return isinstance(first, Ragged) or size_in_bytes(first) == size_in_bytes(given)
@@ -198,7 +204,7 @@ def _call(method: str, given: Any, with_sizes: bool) -> str:
 
 
 def chunk_length(numel: int, element_size: int, size: int) -> int:
-    """Return the entries of one rank's chunk in gloo's ring over `size` ranks."""
+    """Return the number of elements in one rank's chunk in gloo's ring over `size` ranks."""
     total = numel * element_size
     segments = max(-(-total // _SEGMENT_BYTES), 2 * size)
     per_rank = -(-segments // size)
@@ -237,7 +243,7 @@ def ring_sum(tensors: Sequence[Tensor], scales: Sequence[float] | None = None) -
 
 
 def _ring_sum_in_pieces(tensors: Sequence[Tensor], scales: Sequence[float]) -> Tensor:
-    """Return the same sum without a scaled copy of each tensor."""
+    """Return the same result as `ring_sum`, computed in pieces to avoid a scaled copy of each tensor."""
     flat, size = [tensor.reshape(-1) for tensor in tensors], len(tensors)
     length, total = chunk_length(flat[0].numel(), flat[0].element_size(), size), torch.empty_like(flat[0])
     for chunk in range(size):
@@ -252,7 +258,7 @@ def _ring_sum_in_pieces(tensors: Sequence[Tensor], scales: Sequence[float]) -> T
 
 
 def _sum_in_rank_order(tensors: Sequence[Tensor], scales: Sequence[float]) -> Tensor:
-    """Add in the order of ranks; tensors that are rows of one matrix at once: one pass over memory instead of two."""
+    """Return the scaled sum in rank order; tensors that are rows of one matrix are summed by one matrix product."""
     total = empty_sum(tensors[0])
     first, size = 0, len(tensors)
     while first < size:
@@ -267,7 +273,7 @@ def _sum_in_rank_order(tensors: Sequence[Tensor], scales: Sequence[float]) -> Te
 
 
 def _rows_from(tensors: Sequence[Tensor], first: int) -> int:
-    """Return the number of tensors, from one on, that lie in one memory in order, like the rows of a matrix."""
+    """Return how many tensors, starting at index `first`, are adjacent in one storage, like the rows of a matrix."""
     tensor, count, size = tensors[first], 1, len(tensors)
     step, start = tensor.nbytes, tensor.data_ptr()
     if first + 1 == size or tensors[first + 1].data_ptr() != start + step:

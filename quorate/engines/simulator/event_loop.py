@@ -26,9 +26,9 @@ class Future(Generic[T]):
     """The result of a call on a node, which a program awaits.
 
     Args:
-        method: the node's method.
-        unawaited: the futures of the rank that have not been awaited; this one is among them until it is.
-        arguments: of the call, as far as they are needed to complete it.
+        method: name of the node's method that was called.
+        unawaited: the rank's futures that have not been awaited; this future stays in it until it is awaited.
+        arguments: the call's arguments, as far as they are needed to complete it.
     """
 
     __slots__ = ("arguments", "called", "done", "error", "method", "result", "unawaited", "waiter")
@@ -61,7 +61,7 @@ class Future(Generic[T]):
 
 
 class EventLoop:
-    """A virtual clock, its event queue, and the tasks that can go on."""
+    """A virtual clock, its event queue, and the tasks that are ready to resume."""
 
     def __init__(self) -> None:
         self.clock = 0.0
@@ -72,7 +72,9 @@ class EventLoop:
         self._events: dict[float, list[tuple[Callable[[Any], None], Any]]] = {}
 
     def at(self, time: float, callback: Callable[[Any], None], argument: Any = None) -> None:
-        """Schedule an event; those of one instant happen in the order in which they were scheduled."""
+        """Schedule a callback at a virtual time; events at the same time run in the order in which they were
+        scheduled.
+        """
         events = self._events.get(time)
         if events is None:
             heapq.heappush(self._times, time)
@@ -88,13 +90,13 @@ class EventLoop:
             self.ready.append(future.waiter)
 
     def finish(self, future: Future[Any]) -> None:
-        """Declare a future done; the task that awaits it is ready."""
+        """Mark a future as done, and make the task that awaits it ready."""
         future.done = True
         if future.waiter is not None:
             self.ready.append(future.waiter)
 
     def fail(self, future: Future[Any], error: Exception) -> None:
-        """Raise an error where a future is awaited."""
+        """Complete a future with an error, which is raised where the future is awaited."""
         future.error = error
         self.complete(future, None)
 
@@ -128,7 +130,7 @@ def suspended_at(coroutine: Coroutine[Any, Any, Any]) -> str:
 
 @contextmanager
 def never_awaited() -> Iterator[list[str]]:
-    """Collect Python's warnings of coroutines that were never awaited, with the places where they were made."""
+    """Collect Python's "coroutine was never awaited" warnings within this context, with their source locations."""
     found: list[str] = []
     depth = sys.get_coroutine_origin_tracking_depth()
     track_origins(True)
@@ -151,8 +153,8 @@ def never_awaited() -> Iterator[list[str]]:
 
 
 def track_origins(wanted: bool) -> None:
-    """Let Python record where each coroutine is made, for its warnings; this takes a tenth of the time.
+    """Turn Python's tracking of where coroutines are created on or off; it costs about a tenth of the run time.
 
-    It records two calls: a program's, and that of a function between, such as `Exchange.__call__`.
+    It records two frames: the program's, and that of a function in between, such as `Exchange.__call__`.
     """
     sys.set_coroutine_origin_tracking_depth(2 if wanted else 0)

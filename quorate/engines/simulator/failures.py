@@ -26,9 +26,9 @@ class Epoch:
 
     Args:
         members: the machine of each rank, in ascending order.
-        since: seconds of the clock when the members were chosen.
-        begin: when they start.
-        step: steps done before.
+        since: virtual time at which the members were chosen.
+        begin: virtual time at which the members start.
+        step: number of steps completed before the epoch.
     """
 
     members: tuple[int, ...]
@@ -41,7 +41,7 @@ class FaultInjector:
     """Applies a schedule of faults to a simulation.
 
     Args:
-        schedule: of all machines.
+        schedule: the fault schedule of all machines.
         epoch: None if all machines take part from the start, and the program tolerates departures.
         may_leave: ranks whose departure the program survives; None for all.
 
@@ -93,6 +93,7 @@ class FaultInjector:
         self._update_network()
 
     def _update_network(self) -> None:
+        """Apply the currently active partitions to the simulated network."""
         sides = [
             tuple(frozenset(self._ranks[each] for each in side if each in self._ranks) for side in partition.sides)
             for partition in self._partitions
@@ -127,13 +128,13 @@ class FaultInjector:
             able = ", ".join(map(str, sorted(self._may_leave)))
             raise RunError(
                 f"rank {rank}, which {role}, has left: {absence.why}",
-                f"of the ranks of this program, only {able} may leave" if able else "leave out the event",
+                f"in this program, only ranks {able} may leave" if able else "leave out the event",
             )
         environment.messages.depart(rank, absence.why)
         environment.recorder.leave(rank, environment.loop.clock)
 
     def _admit(self, absence: Absence) -> None:
-        """End the epoch after the next step that no rank has done yet, if a machine waits to join."""
+        """If a machine is waiting to join, schedule the epoch to end after the next step that no rank has completed."""
         epoch, clock = self._epoch, self._environment.loop.clock
         assert epoch is not None
         own = self._ranks.get(absence.rank)
@@ -142,7 +143,7 @@ class FaultInjector:
             self.last_step = 1 + max(self._steps_done(epoch))
 
     def _steps_done(self, epoch: Epoch) -> Iterator[int]:
-        """Yield the steps that each rank has done.
+        """Yield the number of steps that each rank has completed.
 
         In a run that is resumed, a rank starts at the time when its last step ended; until then that step is not done.
         """

@@ -18,12 +18,12 @@ from quorate.engines.simulator.point_to_point import MessageRouter
 
 @dataclass(frozen=True)
 class Group:
-    """What the members of a group share.
+    """The state that the members of a simulated group share.
 
     Args:
-        context: its number, from 1, which separates its messages from others.
-        collectives: matches and charges the members' collectives.
-        messages: carries those of all ranks.
+        context: the group's number, starting at 1, which separates its messages from those of other groups.
+        collectives: scheduler that matches and times the members' collectives.
+        messages: router for the messages of all ranks.
     """
 
     context: int
@@ -32,12 +32,12 @@ class Group:
 
 
 class SimulatedGroupNode(GroupNode):
-    """A member of a group.
+    """A simulated worker's node for communication within a group of ranks.
 
     Args:
-        worker: its node for all ranks.
+        worker: the worker's top-level node, which spans all ranks.
         unawaited: the worker's futures that have not been awaited.
-        begin: begins its communication; see `SimulatedNode.begin`.
+        begin: starts a communication call; see `SimulatedNode.begin`.
     """
 
     def __init__(

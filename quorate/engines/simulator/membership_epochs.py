@@ -31,7 +31,7 @@ from quorate.engines.trace import Trace
 
 @dataclass(frozen=True)
 class CommittedState:
-    """What a machine has committed last, and when."""
+    """The state that a machine has last committed, and when."""
 
     step: int
     clock: float
@@ -45,11 +45,11 @@ class EpochState(Epoch):
     """The state of a run when an epoch begins, or when the run resumes from a checkpoint.
 
     Args:
-        number: of epochs before.
-        position: training samples used before.
+        number: number of earlier epochs.
+        position: number of training samples used before the epoch.
         last_step_at: when a member of the epoch before ended its last step; NaN if there is none, or a step of this
             epoch has ended.
-        committed: by machine, the state from which it continues; empty at step 0.
+        committed: the state from which each machine continues, by machine; empty at step 0.
         unreported: the losses of the last step by machine, if not all had committed it when the epoch before ended.
     """
 
@@ -64,10 +64,10 @@ class EpochRecorder(Protocol):
     """Records what the members of each epoch commit."""
 
     def begin_epoch(self, epoch: EpochState) -> Recorder:
-        """Return the recorder of an epoch; its ranks are those of the machines."""
+        """Return the recorder for an epoch; it takes machine numbers as ranks."""
 
     def first_step(self, epoch: EpochState, stall: float, step: int) -> None:
-        """Record the first step of an epoch, and for how many seconds nobody had trained before."""
+        """Record the first step of an epoch, and the `stall` in seconds during which no worker had trained."""
 
     def is_complete(self, step: int) -> bool:
         """Return whether all members have committed a step."""
@@ -80,15 +80,15 @@ class ShardedData(Protocol):
         """Return the number of samples used in the first `step` steps."""
 
     def divide(self, step: int, position: int, size: int) -> None:
-        """Divide the samples from a position on among so many workers."""
+        """Divide the samples from `position` onwards among `size` workers."""
 
 
 class ElasticSimulator:
     """Simulates a run whose members change.
 
     Args:
-        schedule: of crashes, joins and partitions.
-        trace: of all machines.
+        schedule: the schedule of crashes, joins and partitions.
+        trace: the trace of all machines.
         epoch: where the run resumes; None for the start.
     """
 
@@ -179,10 +179,10 @@ class ElasticSimulator:
     def _synchronised(
         self, last: Mapping[int, CommittedState], members: tuple[int, ...], stayed: list[int], step: int, start: float
     ) -> tuple[float, dict[int, CommittedState]]:
-        """Copy the state of a step to all members that lack it; a source sends one copy after the other.
+        """Simulate copying a step's state to all members that lack it; each source sends its copies in sequence.
 
         Returns:
-            When all copies have arrived, and the state of each member.
+            The time at which all copies have arrived, and the state of each member.
         """
         if not step:
             return start, {}
@@ -209,7 +209,7 @@ class ElasticSimulator:
 
 
 class _Commits:
-    """The recorder of one epoch's simulation: keeps the last commit of each machine, and passes all on."""
+    """The recorder of one epoch's simulation: keeps each machine's last commit, and forwards all commits."""
 
     faults: FaultInjector
 
@@ -279,6 +279,7 @@ class _Commits:
         self._end_after_last_step(rank, step)
 
     def _end_after_last_step(self, rank: int, step: int) -> None:
+        """Raise `MembershipChange` if a rank has reached the epoch's last step, or `EpochEnded` once all ranks have."""
         if self.faults.last_step is not None and step >= self.faults.last_step:
             self._at_last_step.add(rank)
             raise EpochEnded if len(self._at_last_step) == len(self._epoch.members) else MembershipChange
@@ -293,6 +294,7 @@ class _Commits:
         own: Tree,
         metrics: Mapping[str, float] | None,
     ) -> None:
+        """Pass a commit on to the run's recorder, adding the simulator's own state if a checkpoint is due."""
         if self.should_checkpoint(step):
             shared = {**shared, MINE: epoch_tree(self._epoch, self._last_step_at, self._data.samples_used(step))}
             own = {**own, MINE: clock_tree(now)}
@@ -300,10 +302,10 @@ class _Commits:
 
 
 class RemappedTrace(Trace):
-    """The trace of one epoch, recorded in that of the whole run under the machines' numbers.
+    """The trace of one epoch, which forwards its records to the whole run's trace, mapping ranks to machines.
 
     Args:
-        whole: of all machines.
+        whole: the trace of all machines.
         members: the machine of each rank.
         starts: when each rank starts, in seconds.
     """
@@ -361,19 +363,19 @@ def epoch_tree(epoch: EpochState, last_step_at: float, position: int) -> Tree:
 
 
 def clock_tree(now: float) -> Tree:
-    """Return the simulator's branch of a checkpoint's state of one machine: when its last step ended."""
+    """Return the simulator's branch of one machine's checkpoint state: the time at which its last step ended."""
     return {"clock": torch.tensor(now, dtype=torch.float64)}
 
 
 def epoch_of(step: int, shared: Tree, own: Mapping[int, Tree]) -> EpochState:
-    """Return the state from which a run resumes.
+    """Rebuild the `EpochState` from which an elastic simulation resumes, given a checkpoint.
 
     Args:
-        shared: of a checkpoint.
-        own: of a checkpoint, by machine.
+        shared: the checkpoint's shared state.
+        own: the checkpoint's state of each machine, by machine.
 
     Raises:
-        KeyError: if the checkpoint is not of an elastic simulation.
+        KeyError: if the checkpoint is not from an elastic simulation.
     """
     tree = branch(shared, MINE)
     since, begin, last_step_at = leaf(tree, "times").tolist()

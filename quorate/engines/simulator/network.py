@@ -25,11 +25,11 @@ Sides = tuple[frozenset[int], frozenset[int]]
 
 @dataclass(frozen=True)
 class Transport:
-    """What a message costs beside its bytes and one latency.
+    """The costs of a message in addition to its bytes and one latency.
 
     Args:
         framing: bytes on the wire per byte of a message.
-        duplex_loss: share of a link's rate that is lost while there is traffic in the other direction, too.
+        duplex_loss: fraction of a link's rate that is lost while there is also traffic in the other direction.
         rendezvous: latencies before a message of tag 0 moves, for the receiver's request (the rendezvous protocol).
         hop_latencies: latencies of each hop of a ring.
         start_latencies: latencies until a collective starts to move.
@@ -51,7 +51,7 @@ class Transport:
         return self.framing / (1 - self.duplex_loss)
 
     def ring_latencies(self, hops: int, size: float) -> float:
-        """Return the latencies of a ring with so many hops, on tensors of `size` bytes."""
+        """Return how many latencies a ring collective with `hops` hops takes on tensors of `size` bytes."""
         if hops == 0:
             return 0.0
         return self.start_latencies + hops * (1.0 if size <= self.eager_limit else self.hop_latencies)
@@ -72,7 +72,7 @@ GLOO = Transport(
 See benchmarks/simulator/fidelity.py and benchmarks/slow_links/collectives.py.
 """
 TRANSPORTS = {"ideal": IDEAL, "gloo": GLOO}
-"""By their names in the description of a cluster."""
+"""The transports, by the names that a cluster description uses for them."""
 
 
 _ONCE: Mapping[Port, float] = MappingProxyType({})
@@ -102,18 +102,18 @@ class Flow:
 
     @property
     def is_collective(self) -> bool:
-        """Whether it is a ring's."""
+        """Whether this flow belongs to a ring collective rather than a transfer between two nodes."""
         return self.ports is None or self.ports[0][0] == self.ports[1][0]
 
 
 class Network:
-    """The links of n nodes, which meet in one switch, and those of sites.
+    """A simulated network of n nodes connected to one switch, with optional shared links between sites.
 
     Args:
         up: bytes per second that each node can send, `inf` for no limit.
         down: bytes per second that each node can receive.
         latency: seconds from each node to the switch.
-        transport: what messages cost beside that; of this, the transfers themselves are charged the duplex loss only.
+        transport: additional costs of messages; of these, only the duplex loss applies to the transfers themselves.
         sites: nodes that share a link to all others.
     """
 
@@ -145,26 +145,28 @@ class Network:
         self._start(self._between(src, dst), size, now, done)
 
     def _between(self, src: int, dst: int) -> tuple[Port, ...]:
+        """Return the ports that a transfer from `src` to `dst` passes through."""
         return ((src, _UP), (dst, _DOWN), *self._leaving(src, dst))
 
     def _leaving(self, src: int, dst: int) -> tuple[Port, ...]:
-        """Return the links of sites between two nodes."""
+        """Return the site links that a transfer between two nodes crosses; none if they are at the same site."""
         ends = self._sites.get(src), self._sites.get(dst)
         if ends[0] == ends[1]:
             return ()
         return tuple((end[0], way) for way, end in enumerate(ends) if end is not None)
 
     def delay(self, src: int, dst: int) -> float:
-        """Return the seconds that a message takes beside those of its bytes."""
+        """Return the latency in seconds of a message between two nodes, excluding the transfer time of its bytes."""
         seconds = self.latency[src] + self.latency[dst]
         if self._sites and self._leaving(src, dst):
             seconds += sum(self._sites[node][1].latency for node in (src, dst) if node in self._sites)
         return seconds
 
     def hop(self, nodes: Sequence[int], *, in_ring: bool = True) -> float:
-        """Return the latency that counts for each message of a collective.
+        """Return the latency in seconds of one hop of a collective among `nodes`.
 
-        Without sites, and if all send to all at once, it is that of the slowest; a ring has few links between sites.
+        Without sites, or if all nodes send to all at once, it is that of the slowest path. In a ring, the latency
+        between sites is averaged over the hops, since few of them cross sites.
         """
         slowest = 2 * max((self.latency[node] for node in nodes), default=0.0)
         if not self._sites or len(nodes) < 2:
@@ -185,9 +187,9 @@ class Network:
         """Start to pass `size` bytes through every node's uplink and downlink at one rate, as a ring does.
 
         Args:
-            size: of all nodes, with what the transport adds in a ring (`Transport.ring_framing`); of some, with the
-                framing only, since their traffic in both directions is charged the duplex loss here.
-            nodes: that take part; None for all.
+            size: bytes through each link. If all nodes take part, this includes the transport's overhead in a ring
+                (`Transport.ring_framing`); for a subset only the framing, since the duplex loss is then applied here.
+            nodes: the nodes that take part; None for all.
             in_ring: each node sends to the next one only, and not an equal part to every other one.
         """
         crossings = dict[Port, float]()
@@ -252,7 +254,7 @@ class Network:
             self._changed.update(self._affected(flow.ports))
 
     def _affected(self, ports: tuple[Port, ...]) -> tuple[Port, ...]:
-        """Return the ports whose capacity depends on whether there is traffic through these."""
+        """Return the given ports and, with duplex loss, their opposite directions, whose capacity depends on them."""
         return (*ports, *((node, 1 - way) for node, way in ports)) if self.transport.duplex_loss else ports
 
     def drop(self, node: int) -> None:
@@ -283,11 +285,11 @@ class Network:
         cuts: Collection[Sides],
         done: Callable[[int, int], Callable[[], None]],
     ) -> None:
-        """Continue from what `state` returned, to the bit.
+        """Restore the transfers in progress from the result of `state`, bit-exactly.
 
         Args:
             cuts: see `cut`.
-            done: maps (from, to) to what is to be called when the transfer ends.
+            done: returns the completion callback for a transfer, given its source and destination.
         """
         *rows, (started, *ports) = state
         self._started, self._cuts = int(started), tuple(cuts)
@@ -306,6 +308,7 @@ class Network:
         self._cuts, self._all_changed = tuple(cuts), True
 
     def _is_cut(self, flow: Flow) -> bool:
+        """Return whether an active network partition blocks a flow."""
         if flow.ports is None:
             return True
         nodes = {node for node, _ in flow.ports}
@@ -331,7 +334,7 @@ class Network:
                 heapq.heappush(self._ends, (now + flow.remaining / rate, number, flow.version, flow))
 
     def _reachable(self, ports: Iterable[Port]) -> dict[int, Flow]:
-        """Return the flows that share a port with these ports' flows, or with flows that do, and so on."""
+        """Return the flows through the given ports, and all flows transitively linked to them by shared ports."""
         flows: dict[int, Flow] = {}
         frontier, seen = list(ports), set(ports)
         while frontier:
@@ -345,7 +348,7 @@ class Network:
         return flows
 
     def _fill(self, flows: dict[int, Flow], stopped: set[int]) -> dict[int, float]:
-        """Progressive filling: fix the rates of the flows through the bottleneck port, and repeat with the others."""
+        """Compute max-min fair rates by progressive filling: fix the flows through the bottleneck port, and repeat."""
         rates = dict.fromkeys(stopped, 0.0)
         ports = dict.fromkeys(port for flow in flows.values() for port in flow.ports or ())
         unfixed = {port: set(self._at[port]) - stopped for port in ports}
@@ -358,7 +361,9 @@ class Network:
         places = {port: place for place, port in enumerate(unfixed)}
 
         def share_of(port: Port) -> float:
-            """Return what each flow would get of a port that they shared alone with the collectives."""
+            """Return the rate of each unfixed flow if they and the collectives split a port's remaining capacity
+            equally.
+            """
             numbers = unfixed[port]
             if not numbers or left[port] == inf:
                 return inf
@@ -366,6 +371,7 @@ class Network:
             return max(0.0, left[port] - used) / (count + len(collectives))
 
         def by_share() -> tuple[dict[Port, float], list[tuple[float, int, Port]]]:
+            """Return each port's fair share, and a min-heap of the ports ordered by it."""
             shares = {port: share_of(port) for port in unfixed}
             heap = [(share, places[port], port) for port, share in shares.items()]
             heapq.heapify(heap)

@@ -49,7 +49,7 @@ class MembershipChange(Exception):
 
 @dataclass
 class Environment:
-    """What the workers of a simulation have in common.
+    """The objects that all workers of a simulation share.
 
     Args:
         crashed: the ranks that have stopped, and why.
@@ -69,10 +69,10 @@ class Environment:
     crashed: dict[int, Absence]
     never_awaited: list[str] = field(default_factory=list)
     groups: dict[tuple[int, ...], Group] = field(default_factory=dict)
-    """By their ranks."""
+    """The groups that have been created, by their ranks."""
 
     def group(self, ranks: tuple[int, ...]) -> Group:
-        """Return a group, which the first member's call creates."""
+        """Return the group of these ranks, creating it on the first member's call."""
         if ranks not in self.groups:
             count_sends = self.messages.count_sends
             collectives = CollectiveScheduler(self.loop, self.network, self.trace, self.checker, ranks, count_sends)
@@ -116,7 +116,7 @@ class Task:
             if not isinstance(awaited, Future):
                 place = suspended_at(self.coroutine)
                 raise RunError(
-                    f"rank {node.rank} awaits {awaited!r} at {place}, which is no call on its node",
+                    f"rank {node.rank} awaits {awaited!r} at {place}, which is not a call to its node",
                     "a program may await nothing else; no asyncio",
                 )
             if awaited.waiter is not None:
@@ -128,10 +128,10 @@ class Task:
 
 
 class SimulatedNode:
-    """One rank.
+    """The `Node` of one simulated rank, whose calls become events on the virtual clock.
 
     Args:
-        machine: its number in the cluster.
+        machine: number of the rank's machine in the cluster.
     """
 
     def __init__(self, rank: int, size: int, machine: int, schedule: FaultSchedule, environment: Environment) -> None:
@@ -162,12 +162,12 @@ class SimulatedNode:
         return clock if clock > charged else charged
 
     def timed(self, exchange: Exchange) -> Exchange:
-        """Return an exchange whose encoding and decoding take the time of this machine."""
+        """Return the exchange with its encoding and decoding time charged to this machine's virtual clock."""
         factor = self._encoding
         return replace(exchange, on_coding=lambda seconds: self.charge(factor * seconds)) if factor else exchange
 
     def charge(self, seconds: float) -> None:
-        """Charge time for what the program does between two calls: those that follow begin later.
+        """Charge virtual time for work that the program does between two calls, which delays the calls that follow.
 
         A computation that is under way keeps its end, but the step takes as long as both together.
         """
@@ -176,7 +176,7 @@ class SimulatedNode:
         self.free_at = max(self.free_at, start) + end - start
 
     def _occupy(self, start: float, seconds: float) -> float:
-        """Record that the processor computes for so long, or longer if the machine is slow; return the end."""
+        """Trace `seconds` of computing from `start`, stretched by any slowdown of the machine; return the end time."""
         if self._slowdown is None:
             self._trace.busy(self.rank, "computing", start, start + seconds)
             return start + seconds
@@ -186,10 +186,10 @@ class SimulatedNode:
         return spans[-1][1]
 
     def begin(self, call: Callable[..., None], *arguments: Any, messages: int = 0) -> None:
-        """Begin to communicate, once the program has done what it was charged for.
+        """Start a communication call, delayed until the time that was charged to this rank has passed.
 
         Args:
-            messages: that the processor sends on connections of two workers.
+            messages: number of point-to-point messages for which the processor's overhead is charged.
         """
         if self._overhead and messages:
             self.charge(self._overhead * messages)
@@ -199,11 +199,12 @@ class SimulatedNode:
             self._loop.at(self._charged_until, self._begin_later, (call, arguments))
 
     def _begin_later(self, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
+        """Start a delayed communication call, unless the rank has crashed meanwhile."""
         if self.rank not in self.environment.crashed:
             call[0](*call[1])
 
     def secret(self) -> Rand:
-        """Return a stream that follows from the run's seed."""
+        """Return this rank's secret random stream, which in a simulation is derived from the run's seed."""
         return self.environment.rand.fold("secret", self.rank)
 
     def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Awaitable[T]:
@@ -289,6 +290,7 @@ class SimulatedNode:
         return future
 
     def _wake(self, future: Future[None]) -> None:
+        """Complete a `sleep` future, unless the rank has crashed."""
         if self.rank not in self.environment.crashed:
             self._loop.complete(future, None)
 
@@ -330,7 +332,7 @@ class SimulatedNode:
             task.resume()
 
     def end(self, task: Task, result: Any) -> None:
-        """End a task; the last one must leave no call that was never awaited."""
+        """Finish a task with its result; raise if it is the rank's last task and a call was never awaited."""
         del self.tasks[id(task)]
         if self.environment.checker:
             self.environment.checker.check(self.rank)
@@ -341,7 +343,7 @@ class SimulatedNode:
         self._loop.complete(task.result, result)
 
     def halt(self) -> None:
-        """End all tasks where they are suspended."""
+        """Close all of this rank's coroutines where they are suspended, and drop its pending computations."""
         warnings = len(self.environment.never_awaited)
         for task in self.tasks.values():
             if task.awaits is not None:
@@ -357,7 +359,7 @@ class SimulatedNode:
 
 
 def all_ended(nodes: Sequence[SimulatedNode], crashed: Collection[int]) -> bool:
-    """Return whether the program has ended on every rank that has not crashed, and on one at least."""
+    """Return whether the program has ended on every rank that has not crashed, and on at least one rank."""
     return any(node.result.done for node in nodes) and all(node.result.done or node.rank in crashed for node in nodes)
 
 
@@ -376,7 +378,7 @@ class ComputeQueue:
     def __init__(self, loop: EventLoop, batching: Batching, checker: AliasingChecker | None) -> None:
         self._loop, self._batching, self._checker = loop, batching, checker
         self.pending: list[tuple[SimulatedNode, Future[Any]]] = []
-        """Those without a result."""
+        """The computations that have no result yet."""
         self._due: dict[float, list[tuple[SimulatedNode, Future[Any]]]] = {}
 
     def schedule_end(self, time: float, node: SimulatedNode, future: Future[Any]) -> None:
@@ -388,6 +390,7 @@ class ComputeQueue:
         due.append((node, future))
 
     def _finish(self, due: list[tuple[SimulatedNode, Future[Any]]]) -> None:
+        """Run all pending computations as one batch, and complete the futures that are due now."""
         del self._due[self._loop.clock]
         pending, self.pending = self.pending, []
         self.run(pending)
@@ -401,7 +404,7 @@ class ComputeQueue:
                 ready.append(future.waiter)
 
     def run(self, computations: list[tuple[SimulatedNode, Future[Any]]]) -> None:
-        """Compute results.
+        """Run computations as one batch, and store each result in its future.
 
         Raises:
             RunError: if the task fails on a rank.

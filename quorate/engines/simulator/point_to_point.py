@@ -23,15 +23,17 @@ if TYPE_CHECKING:
     from quorate.engines.simulator.aliasing_checks import AliasingChecker
 
 SendFuture = Future[None]
-"""Its arguments are (destination, tag, context, node of the group or None for all ranks)."""
+"""A send's future; its arguments are (destination, tag, context, node of the group or None for all ranks)."""
 ReceiveFuture = Future[tuple[int, Message]]
-"""Its arguments are (source or None for any, template of the message, tag, context, node of the group or None)."""
+"""A receive's future; its arguments are (source or None for any, message template, tag, context, group node or
+None).
+"""
 Channel = tuple[int, int, int]
-"""Source, destination and context: 0, or the number of a group."""
+"""A send queue's key: (source, destination, context), where the context is 0 or the number of a group."""
 
 
 class MessageRouter:
-    """Carries the messages of all ranks.
+    """Routes the point-to-point messages of all simulated ranks over the simulated network.
 
     Args:
         crashed: ranks that have stopped; it changes during the run.
@@ -87,6 +89,9 @@ class MessageRouter:
         self.count_sends(src, 1)
 
         def transferred() -> None:
+            """Complete the send, schedule the message's arrival after the latency, and start the next queued
+            transfer.
+            """
             queue = self._queues[channel]
             queue.popleft()
             self.count_sends(src, -1)
@@ -109,9 +114,9 @@ class MessageRouter:
             transfer(None)
 
     def count_sends(self, rank: int, change: int) -> None:
-        """Change the number of messages that a rank is sending, collectives of groups included.
+        """Adjust a rank's number of sends in progress by `change`; collectives of groups count too.
 
-        It is busy while there are any.
+        The rank is traced as sending while that number is above zero.
         """
         if self._sending[rank] == 0:
             self._sending_since[rank] = self._loop.clock
@@ -149,6 +154,7 @@ class MessageRouter:
         self._mailboxes.setdefault((dst, context), []).append((src, tag, message))
 
     def _deliver(self, dst: int, src: int, message: Message, future: ReceiveFuture) -> None:
+        """Complete a receive with a message; raise if its shapes or dtypes are not the expected ones."""
         _, template, _, _, group = future.arguments
         if described(message) != described(template):
             raise RunError(
@@ -180,7 +186,7 @@ class MessageRouter:
             self._fail_receives(receiver, rank)
 
     def _fail_sends(self, channel: Channel) -> None:
-        """Fail the sends to a rank that has departed; those of tag 0 wait for ever."""
+        """Fail the queued sends to a departed rank; sends with tag 0 wait for ever instead."""
         src, dst, _ = channel
         if dst in self._departed:
             queue = self._queues[channel]
@@ -192,7 +198,7 @@ class MessageRouter:
                 self._loop.fail(future, departure_in(future.arguments[3], dst, self._departed[dst]))
 
     def _fail_receives(self, receiver: tuple[int, int], src: int) -> None:
-        """Fail a rank's receives from one that has departed, and once for each tag those from any rank.
+        """Fail a rank's pending receives from the departed rank `src`; receives from any rank fail once per tag.
 
         Args:
             receiver: a rank and a context.
@@ -209,7 +215,7 @@ class MessageRouter:
 
 
 def departure_in(group: GroupNode | None, rank: int, why: str) -> Departed:
-    """Return the departure of a rank, as the node of the failed call numbers it; None: that of all ranks."""
+    """Build the `Departed` error for a rank, numbered as in `group`, or globally if `group` is None."""
     return Departed(rank, why) if group is None else group.renumbered(Departed(rank, why))
 
 
@@ -253,6 +259,7 @@ class Rendezvous:
             self._requested.setdefault((src, dst), deque()).append(self._loop.clock)
 
     def _after(self, seconds: float, transfer: Callable[[], None]) -> None:
+        """Call `transfer` after `seconds` of virtual time, or at once if that is 0."""
         if seconds:
             self._loop.at(self._loop.clock + seconds, lambda _: transfer())
         else:

@@ -43,12 +43,12 @@ class Simulator:
 
     Args:
         size: number of workers.
-        cluster: the machines and links that the run is charged for.
+        cluster: the machines and links whose speeds determine the virtual time.
         rand: the run's random stream, for speeds that vary.
         batching: how the computations of several workers are run together.
         check_aliasing: check that no tensor is used after it was given away, or written to while it is shared; slow.
         schedule: the faults of all machines; None for the cluster's events.
-        epoch: of a run whose members change; None if all machines take part.
+        epoch: the current epoch of a run whose members change; None if all machines take part.
         may_leave: ranks whose departure the program survives; None for all.
     """
 
@@ -104,14 +104,14 @@ class Simulator:
 
     @property
     def clock(self) -> float:
-        """Virtual seconds."""
+        """The current virtual time in seconds."""
         return self.environment.loop.clock
 
     def run(self, program: Callable[[SimulatedNode], Coroutine[Any, Any, T]]) -> list[T]:
         """Run the program on every rank until all have ended.
 
         Returns:
-            Each rank's result; None of one that has crashed.
+            Each rank's result; None for a rank that has crashed.
 
         Raises:
             RunError: if the task fails, there is a deadlock, ranks disagree on a collective, or an await was forgotten;
@@ -137,7 +137,7 @@ class Simulator:
 
 
 def deadlock(simulator: Simulator) -> RunError:
-    """Return an error that names what each rank waits for, when nothing can happen any more."""
+    """Build the error for a deadlock, which names what each rank is waiting for."""
     waiting = [task for node in simulator.nodes for task in node.tasks.values()]
     lines = [f"rank {task.node.rank} {_reason(simulator, task)}" for task in waiting[:_NAMED]]
     more = f"; and {len(waiting) - _NAMED} more" if len(waiting) > _NAMED else ""
@@ -146,7 +146,7 @@ def deadlock(simulator: Simulator) -> RunError:
 
 
 def _reason(simulator: Simulator, task: Task) -> str:
-    """Return where a task waits, and for whom."""
+    """Describe where a task is blocked, and which ranks it waits for."""
     future = task.awaits
     assert future is not None
     text = f"waits in {future.method} at {suspended_at(task.coroutine)}"
@@ -164,7 +164,9 @@ def _reason(simulator: Simulator, task: Task) -> str:
 
 
 def _missing(simulator: Simulator, future: Future[Any]) -> tuple[list[int], tuple[int, ...] | None]:
-    """Return the ranks that have not called the collective that a call waits for, and its group; None: all ranks."""
+    """Return the ranks that have yet to call the collective that `future` waits for, and its group (None: all
+    ranks).
+    """
     for ranks, group in simulator.environment.groups.items():
         if missing := group.collectives.missing(future):
             return missing, ranks

@@ -101,8 +101,8 @@ def test_each_sample_is_used_once_though_workers_fail_and_join(tmp_path):
     assert final["epochs"] >= 3  # a busy machine may be slow enough for further ones
     assert len(final["stalls"]) == final["epochs"] - 1
     assert "worker 0 was killed by SIGKILL" in err
-    assert re.search(r"step \d+: a\d+-\S+ left; 2 workers go on after \d\.\d\d s", err)
-    assert re.search(r"step \d+: a\d+-\S+ joined; [23] workers go on after \d\.\d\d s", err)
+    assert re.search(r"step \d+: a\d+-\S+ left; 2 workers continue after \d\.\d\d s", err)
+    assert re.search(r"step \d+: a\d+-\S+ joined; [23] workers continue after \d\.\d\d s", err)
     hashes = {path.read_text() for path in (tmp_path / "hashes").iterdir()}
     assert hashes == {final["parameters_sha256"]}
     assert len(list((tmp_path / "hashes").iterdir())) == 3
@@ -290,7 +290,7 @@ def test_only_a_worker_that_was_left_out_tests_its_connections_when_it_reconnect
         return made(*given)
 
     monkeypatch.setattr(worker, "FailureDetector", detector)
-    monkeypatch.setattr(links.Links, "broken_to", lambda *given: pytest.fail("it tests connections"))
+    monkeypatch.setattr(links.Links, "find_broken_links_to", lambda *given: pytest.fail("it tests connections"))
     try:
         engine._reconnect(lost)
         engine._return_to_members()

@@ -345,7 +345,7 @@ def test_clients_report_their_samples_and_memory():
     [
         (whole(event=(Event(at=1.0, kind="crash", ranks=(SIZE,)),)), "the federation's server"),
         (whole(event=(Event(at=1.0, kind="crash", ranks=(SIZE + 1,)),)), "the last is rank 12"),
-        (Cluster(seconds_per_sample="measured"), "no measured speed"),
+        (Cluster(seconds_per_sample="measured"), 'can\'t be "measured"'),
     ],
 )
 def test_clusters_that_do_not_fit_a_federation_are_refused(cluster, problem):

@@ -155,7 +155,7 @@ def test_nodes_with_another_recipe_or_a_used_number_are_rejected(tmp_path):
     grid.add(8, 2, recipe(**CALM, batch="batch = 10"))
     served(tmp_path / "run", grid, chosen, said.append)
     refused = [text for text in said if "is rejected" in text]
-    assert any("its number 1 is that of node" in text for text in refused)
+    assert any("its client number 1 is already used by node" in text for text in refused)
     assert any("its recipe differs in program" in text for text in refused)
 
 

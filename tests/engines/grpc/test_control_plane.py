@@ -104,7 +104,7 @@ def test_an_operator_with_a_replaced_bundle_is_rejected_by_name(folder, operator
 
 def test_a_server_of_another_federation_is_not_trusted(folder, operator, tmp_path):
     provisioning.init(tmp_path / "federation", "theirs")
-    with pytest.raises(RunError, match="its certificate is not of this federation"):
+    with pytest.raises(RunError, match="its certificate does not belong to this federation"):
         query(tmp_path / "federation", lambda address: status(operator, address))
 
 

@@ -124,7 +124,7 @@ async def test_where_the_authority_s_key_is_elsewhere_the_client_is_told_what_to
     assert [
         part in each for part, each in zip(("in 5 days and can't be", "in 1 day and", "expired on"), log, strict=True)
     ]
-    assert "can't be renewed by the server: the authority's key is kept elsewhere" in log[0]
+    assert "can't be renewed by the server: the certificate authority's key is not in the federation's folder" in log[0]
 
 
 @in_a_loop

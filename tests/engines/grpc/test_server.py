@@ -172,7 +172,7 @@ async def bad_numbers(client, request):
         (garbage, "bytes that are not a message"),
         (bad_header, "an invalid message `offer`"),
         (not_requested, "a reply that was not requested"),
-        (other_round, "it is of round 8, not 1"),
+        (other_round, "it is for round 8, not 1"),
     ],
 )
 def test_an_invalid_reply_is_attributed_to_its_client_and_the_round_continues(tmp_path, identities, act, reason):

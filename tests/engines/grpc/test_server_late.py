@@ -215,7 +215,7 @@ def test_the_program_does_not_wait_for_a_client_that_was_refused_in_this_round_b
             await it.server
         async with stage(tmp_path, identities, act) as it, ScriptedClient(it, 0) as client:
             await client.connect()
-            assert await it.server == (ClientFailure(0, 0, "it has replied in this round before"), None)
+            assert await it.server == (ClientFailure(0, 0, "it has already replied in this round"), None)
 
     run(main)
 
@@ -273,7 +273,7 @@ def test_a_client_that_always_misses_the_round_is_logged(tmp_path, identities):
             await client.connect()
             await it.server
             (line,) = [each for each in it.log if "too late" in each]
-            assert line.startswith("client 0 `c0` was too late in 3 rounds one after the other")
+            assert line.startswith("client 0 `c0` was too late in 3 consecutive rounds")
             assert line.endswith('or set `late = "buffer"`, in [program]')
 
     run(main)

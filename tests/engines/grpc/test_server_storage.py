@@ -161,7 +161,7 @@ def test_an_interrupted_reply_is_resumed_after_its_stored_bytes(tmp_path: Path) 
         assert stored in (2 * PIECE, 3 * PIECE)
         assert part.read_bytes() == CONTENT[:stored]
         await partial.write(3 * PIECE, memoryview(CONTENT[3 * PIECE : 4 * PIECE]), 1.0)
-        with pytest.raises(MalformedMessage, match=f"of which only {stored} bytes are stored"):
+        with pytest.raises(MalformedMessage, match=f"though only {stored} bytes are stored"):
             PartialReply(header_of(CONTENT, stored + 1), part, 0.0)
         resumed = PartialReply(header_of(CONTENT, stored), part, 0.0)
         await receive(resumed, len(CONTENT))

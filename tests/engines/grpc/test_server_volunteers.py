@@ -74,7 +74,7 @@ def test_both_connections_of_a_forger_are_excluded_at_once(tmp_path):
             it.servers[0].participant = lambda number: min(number, 1)  # 1 and 2 are of the same volunteer
             found = await asyncio.gather(*(it.join(number) for number in range(3)), return_exceptions=True)
             assert [isinstance(each, ClientRejected) for each in found] == [False, True, True]
-            assert "client 2 is of the same volunteer" in str(found[1])
+            assert "client 2 belongs to the same volunteer" in str(found[1])
             assert (await it.server)["steps"] == STEPS
 
     run(main)

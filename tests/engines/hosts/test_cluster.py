@@ -50,7 +50,7 @@ def test_a_run_on_several_machines_has_the_result_of_a_simulated_one(tmp_path, m
     engine = engines.of("hosts").with_options(hosts="localhost, office")
     result = begin(recipe_of(RECIPE, {}), engine, 2, tmp_path / "run", log=said.append)
     assert result["run"] == str(tmp_path / "run")
-    assert said[0].startswith("one worker on each of localhost (")
+    assert said[0].startswith("starting one worker on each of localhost (")
     simulated = quorate.run(RECIPE, out=tmp_path / "simulated").result
     assert result["parameters_sha256"] == simulated["parameters_sha256"]
     assert quorate.load(tmp_path / "run").model is not None
@@ -80,7 +80,7 @@ def test_a_run_survives_the_loss_of_the_machine_that_started_it(tmp_path, monkey
             until(lambda: not KeptRun(name).describe()["running"])
             (kept,) = (KeptRun(name).run / "checkpoints").iterdir()
             assert 4 <= int(kept.name[5:13]) < 60
-    with pytest.raises(RunError, match=f"a, b keep no run `other`; they keep {name}"):
+    with pytest.raises(RunError, match=f"no run `other` is stored on a, b; stored runs: {name}"):
         resume(tmp_path / "other", hosts="a,b")
     result = resume(tmp_path / "elsewhere" / name, hosts="b,a")
     expected = simulate(load_recipe(recipe, None, None), 2, tmp_path / "simulated")
@@ -96,7 +96,7 @@ def test_a_stopped_run_continues_on_this_machine_with_the_state_of_all_workers(t
     status, _, err = output_of("run", recipe, "--hosts", "a,b", "--out", run, SIGNAL="1 parent SIGHUP")
     assert status == 130, err
     assert "with a checkpoint of step" in err
-    assert "--hosts a,b` continues it there" in err
+    assert "--hosts a,b` continues the run on these machines" in err
     expected = simulate(load_recipe(recipe, None, None), 2, tmp_path / "simulated")
     assert resume(run)["parameters_sha256"] == expected["parameters_sha256"]
 

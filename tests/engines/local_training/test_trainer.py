@@ -237,9 +237,9 @@ def picky(output: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
         (mlp, functional.cross_entropy, Optimizer("sgd", {"lr": 0.1, "momentum": 0.9}), "has `momentum`"),
         (mlp, functional.cross_entropy, Optimizer("adam", {"lr": 0.1}), "`adam`, not `sgd`"),
         (dropping, functional.cross_entropy, SGD, "draws random numbers"),
-        (Own, functional.cross_entropy, SGD, "no plain MLP"),
-        (hooked, functional.cross_entropy, SGD, "no plain MLP"),
-        (mlp, picky, SGD, "by hand"),
+        (Own, functional.cross_entropy, SGD, "not a plain MLP"),
+        (hooked, functional.cross_entropy, SGD, "not a plain MLP"),
+        (mlp, picky, SGD, "hand-written"),
     ],
 )
 def test_unsupported_models_and_optimizers_are_trained_one_by_one_with_a_reason(build, loss, optimizer, expected):

@@ -225,7 +225,7 @@ def sends_any_number_of_rows(node: ProcessNode) -> None:
 
 def refuses_a_ragged_message_without_a_tag(node: ProcessNode) -> None:
     for call in (node.send, node.recv):
-        with pytest.raises(RunError, match="a ragged message needs a tag from 1"):
+        with pytest.raises(RunError, match="a ragged message needs a tag of 1 or more"):
             call(0, Ragged((torch.zeros(3),)))
 
 

@@ -33,7 +33,7 @@ def test_two_ranks_that_can_t_connect_are_named_on_all(monkeypatch):
         closed.add(min([*closed, address]))
         return "timed out" if address in closed else connect(address, timeout)
 
-    monkeypatch.setattr(links, "_error_of_connecting", behind_a_firewall)
+    monkeypatch.setattr(links, "_try_connect", behind_a_firewall)
     first, *others = errors(3)
     assert others == [first, first]
     assert "(127.0.0.1) can't connect to rank " in first

@@ -57,8 +57,8 @@ def test_two_ranks_on_one_gpu_are_named(monkeypatch):
     with pytest.raises(RunError) as caught:
         claim_gpu(choose_gpu(2), 2, store)
     assert str(caught.value) == (
-        "ranks 0 and 2 would share a GPU, but NCCL needs one for each worker\n"
-        'hint: 2 workers on this machine, or device = "cpu" in [processes]'
+        "ranks 0 and 2 would share a GPU, but NCCL needs one for each worker\nhint: run at most 2 workers on this"
+        ' machine, or set device = "cpu" in [processes]'
     )
 
 

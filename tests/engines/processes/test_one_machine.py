@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory n
 def connected(size: int, monkeypatch, machines: list[str]):
     """Return the sockets of ranks on some machines, each in a thread of its own."""
     store, found = HashStore(), {}
-    monkeypatch.setattr(one_machine, "_machine", lambda: machines.pop())
+    monkeypatch.setattr(one_machine, "_machine_id", lambda: machines.pop())
     ranks = [
         Thread(target=lambda rank=rank: found.setdefault(rank, one_machine.connect(rank, size, store, 20.0)))
         for rank in range(size)
@@ -66,7 +66,7 @@ def test_who_does_not_know_the_token_is_not_taken_for_a_rank(monkeypatch):
             strangers[0].sendall(bytes([1]) + bytes(16))
         return exchange(rank, size, store, own, timeout)
 
-    monkeypatch.setattr(one_machine, "_exchange", found)
+    monkeypatch.setattr(one_machine, "_gather_rank_info", found)
     first, second = connected(2, monkeypatch, ["here"] * 2)
     assert strangers[0].recv(1) == b""
     first[1].sendall(b"x")

@@ -147,7 +147,7 @@ class Large(nn.Module):
         (lambda: dropping(torch.float32), "the model draws random numbers"),
         (
             Branching,
-            "torch.vmap can't take the model: vmap: It looks like you're either (1) calling .item() on a Tensor",
+            "torch.vmap does not support the model: vmap: It looks like you're either (1) calling .item() on a Tensor",
         ),
         (Large, "the model has more than 60,000 parameters"),
     ],

@@ -421,7 +421,7 @@ def test_the_departure_of_a_rank_that_is_needed_ends_the_run(rank, problem):
     with pytest.raises(RunError) as error:
         trained(parameter_server, 4, 3, event("crash", 0.33, rank), may_leave={1, 2}, **SERVER)
     assert error.value.problem == problem
-    assert error.value.hint == "of the ranks of this program, only 1, 2 may leave"
+    assert error.value.hint == "in this program, only ranks 1, 2 may leave"
 
 
 def test_no_rank_trains_after_its_crash():

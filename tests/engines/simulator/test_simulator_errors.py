@@ -190,8 +190,8 @@ async def awaits_a_future(node):
 
 def test_awaiting_something_foreign_is_named():
     assert stops(awaits_a_future) == (
-        f"rank 0 awaits 'a future' at {line_of(awaits_a_future, '# foreign')}, which is no call on its node"
-        "\nhint: a program may await nothing else; no asyncio"
+        f"rank 0 awaits 'a future' at {line_of(awaits_a_future, '# foreign')}, which is not a call to its node\nhint: a"
+        " program may await nothing else; no asyncio"
     )
 
 
@@ -200,7 +200,7 @@ async def sleeps(node):
 
 
 def test_asyncio_is_refused():
-    assert stops(sleeps).endswith("which is no call on its node\nhint: a program may await nothing else; no asyncio")
+    assert stops(sleeps).endswith("which is not a call to its node\nhint: a program may await nothing else; no asyncio")
 
 
 async def sends_to_a_missing_rank(node):

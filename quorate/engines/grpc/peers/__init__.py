@@ -1,1 +1,1 @@
-"""Clients download the chunks of a request from each other, so that the server sends each a few times only."""
+"""Clients download a request's chunks from each other, so that the server sends each chunk only a few times."""

@@ -1,4 +1,4 @@
-"""Where clients of a federation can reach each other."""
+"""The IP addresses at which the clients of a federation can reach each other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Address = IPv4Address | IPv6Address
 
 
 def plain(address: Address) -> Address:
-    """Return the IPv4 address that an IPv6 address stands for, if it does."""
+    """Convert an IPv4-mapped IPv6 address to IPv4; return any other address unchanged."""
     return getattr(address, "ipv4_mapped", None) or address
 
 
@@ -22,7 +22,7 @@ def remote_address(peer: str) -> Address | None:
     """Return the address of the other end of a gRPC stream; None if it is not an IP address.
 
     Args:
-        peer: as gRPC names it, `ipv4:192.0.2.7:50000` or `ipv6:%5B2001:db8::7%5D:50000`.
+        peer: gRPC's peer string, such as `ipv4:192.0.2.7:50000` or `ipv6:%5B2001:db8::7%5D:50000`.
     """
     kind, _, rest = unquote(peer).partition(":")
     host = rest.rpartition(":")[0].strip("[]")
@@ -32,9 +32,9 @@ def remote_address(peer: str) -> Address | None:
 
 
 def may_connect(own: Address, other: Address) -> bool:
-    """Return whether a client may be sent to another one's address.
+    """Return whether a client at address `own` may be directed to another client's address `other`.
 
-    A loopback address means another machine to each client, and a link-local one another network.
+    A loopback address refers to a different machine for each client, and a link-local address to a different network.
     """
     if other.is_loopback:
         return own.is_loopback

@@ -19,10 +19,10 @@ from quorate.network.identity.credentials import ClientIdentity
 
 
 class PeerChannels:
-    """Connections that are opened when a chunk is fetched.
+    """Connections to other clients, each opened when the first chunk is fetched from that client.
 
     Args:
-        identity: the client's.
+        identity: this client's identity.
         peers: other clients by their number, whose credentials have been checked.
     """
 
@@ -31,7 +31,7 @@ class PeerChannels:
         self._channels = dict[int, Any]()
 
     async def fetch(self, number: int, sha256: str) -> bytes:
-        """Return a chunk, which is not checked, from another client; b"" if it has yet to arrive there.
+        """Fetch a chunk from another client without verifying it; return b"" if that client is still waiting for it.
 
         Raises:
             ChunkNotHeld: if the other client does not have it.

@@ -15,14 +15,14 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.identity.x509 import KeyPair
 
 HOST = "peer.invalid"
-"""The name in the certificates of all ports; who connects compares the signature instead."""
+"""The host name in the certificates of all peer ports; a connecting client verifies the signature instead."""
 _DAYS = 3650.0  # longer than a run
 _PURPOSE = b"quorate: authority of a port for clients\n"
 
 
 @dataclass(frozen=True)
 class PortIdentity:
-    """Key and certificate of a port, and the proof that it is a client's."""
+    """The key and certificate of a client's peer port, and the proof that the port belongs to that client."""
 
     pair: KeyPair
     credentials: PortCredentials
@@ -39,7 +39,7 @@ def port_identity(identity: ClientIdentity) -> PortIdentity:
 
 
 def require_client(credentials: PortCredentials, authority: bytes) -> str:
-    """Return the name of the client whose port has these credentials.
+    """Verify that a client of the federation has signed a port's credentials, and return that client's name.
 
     Args:
         authority: the federation's certificate.

@@ -1,4 +1,4 @@
-"""The server's part in the exchange of chunks among clients: it knows who can be reached, and who has which chunks."""
+"""The server's side of the chunk exchange among clients: tracks which are reachable, and which hold each chunk."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from quorate.network.identity import x509
 _CHECK_SECONDS = 3.0  # for the connection to a client's port
 REFUSAL_SECONDS = 0.5
 """Seconds between two checks for clients that must not be served any more."""
-_ACCUSERS = 2  # clients that must have received wrong chunks before nobody is sent to their source: one may be lying
+_ACCUSERS = 2  # clients that must report corrupt chunks before their source is dropped; one alone may be lying
 
 
 @dataclass
@@ -44,10 +44,10 @@ class _Member:
     """A connected client that takes part in the exchange.
 
     Args:
-        address: from which it is connected; None if it is unknown.
-        port: at which it serves chunks; 0 if it does not.
-        certificate: SHA-256 of its own.
-        credentials: of its port, once it can be reached.
+        address: IP address that the client connected from; None if it is unknown.
+        port: port on which the client serves chunks; 0 if it does not.
+        certificate: SHA-256 of the client's certificate.
+        credentials: credentials of the client's port, set once the port is known to be reachable.
     """
 
     stream: ClientStream
@@ -60,11 +60,11 @@ class _Member:
 
 @dataclass
 class PeerDirectory:
-    """The clients that exchange chunks.
+    """The server's registry of clients that exchange chunks with each other.
 
     Args:
-        enabled: without it, the server sends all chunks itself.
-        log: is called with each event, as a line of text.
+        enabled: whether clients exchange chunks; if False, the server sends all chunks itself.
+        log: callback that receives each event as a line of text.
     """
 
     enabled: bool
@@ -74,12 +74,12 @@ class PeerDirectory:
     _accusers: dict[int, set[int]] = field(default_factory=dict)
 
     def connect(self, number: int, stream: ClientStream, facts: Mapping[str, float], peer: str, pem: bytes) -> None:
-        """Note a client that has connected, if it takes part.
+        """Register a newly connected client, if it takes part in the chunk exchange.
 
         Args:
-            facts: from its `Hello`.
-            peer: the other end of its stream, as gRPC names it.
-            pem: its certificate.
+            facts: the facts in the client's `Hello`.
+            peer: gRPC's peer string for the client's stream.
+            pem: the client's certificate.
         """
         if not self.enabled or PORT not in facts:
             return
@@ -89,7 +89,7 @@ class PeerDirectory:
         stream.send(Refused(certificates=self._refused))
 
     def disconnect(self, number: int, stream: ClientStream) -> None:
-        """Forget a client whose stream has ended, unless it has another one."""
+        """Remove a client whose stream has ended, unless it has already reconnected on another stream."""
         member = self._members.get(number)
         if member is not None and member.stream is stream:
             del self._members[number]
@@ -97,11 +97,11 @@ class PeerDirectory:
                 member.check.cancel()
 
     def expected(self, number: int) -> tuple[type[MessageHeader], ...]:
-        """Return the messages that a client may send for this purpose."""
+        """Return the chunk-exchange message types that a client may send; none if it does not take part."""
         return FROM_CLIENTS if number in self._members else ()
 
     def send(self, broadcast: Broadcast, streams: Mapping[int, ClientStream]) -> None:
-        """Send a request to clients, and name other clients for the chunks that the server does not send."""
+        """Send a request to clients: some chunks directly, and for the rest a list of peers to download from."""
         for number, stream in streams.items():
             if number not in self._members:
                 stream.send_request(broadcast)
@@ -123,6 +123,7 @@ class PeerDirectory:
                     streams[number].send(self._peers(broadcast, share.sources))
 
     def _peers(self, broadcast: Broadcast, sources: Mapping[str, Sequence[int]]) -> Peers:
+        """Build the `Peers` message that tells a client which chunks to download from which other clients."""
         chunks: dict[int, list[int]] = {}
         for sha256, numbers in sources.items():
             for number in numbers:
@@ -144,7 +145,7 @@ class PeerDirectory:
         return Peers(id=broadcast.header.id, peers=tuple(peers))
 
     def handle(self, number: int, header: MessageHeader, authority: bytes) -> int:
-        """Process a client's message, and return the bytes that it has received from other clients since the last one.
+        """Handle a client's chunk-exchange message, and return the bytes that it newly reports as received from peers.
 
         Args:
             authority: the federation's certificate.
@@ -164,7 +165,7 @@ class PeerDirectory:
         return 0
 
     def _accuse(self, peer: int, number: int) -> None:
-        """Note and log, once, that a client has received a wrong chunk from another one."""
+        """Record and log, once per pair, that client `number` has received a corrupt chunk from client `peer`."""
         accusers = self._accusers.get(peer, set())
         if peer in self._members and number not in accusers:
             self._accusers[peer] = accusers | {number}
@@ -172,7 +173,7 @@ class PeerDirectory:
             self.log(Problem(text))
 
     def _check(self, number: int, member: _Member, credentials: PortCredentials, authority: bytes) -> None:
-        """Begin to check whether a client's port can be reached; it is named to others afterwards."""
+        """Validate the credentials of a client's port, and start testing its reachability before advertising it."""
         try:
             require_client(credentials, authority)
             own = x509.fingerprint(credentials.certificate.encode()) == member.certificate
@@ -185,15 +186,16 @@ class PeerDirectory:
             member.check = start_task(self._reach(member, address, credentials), "check of a peer's port", self.log)
 
     async def _reach(self, member: _Member, address: Address, credentials: PortCredentials) -> None:
+        """Mark a client's port as reachable if a connection succeeds; otherwise notify the client."""
         if await is_reachable(address, member.port, credentials.authority):
             member.credentials = credentials
         else:
-            why = f"other clients can't reach port {member.port} of this one, which therefore only downloads from them"
+            why = f"other clients can't reach port {member.port} of this client, so it only downloads from them"
             member.stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why))
 
     @asynccontextmanager
     async def refusing(self, find: Callable[[], Sequence[str]]) -> AsyncIterator[None]:
-        """Tell all clients whom not to serve while the context lasts.
+        """While the context lasts, keep all clients informed of the excluded clients that they must not serve.
 
         Args:
             find: returns the SHA-256 of the certificates of excluded clients; it may raise QuorateError.
@@ -212,11 +214,13 @@ class PeerDirectory:
                     member.check.cancel()
 
     async def _keep_refusing(self, find: Callable[[], Sequence[str]]) -> None:
+        """Periodically refresh the list of excluded certificates, and send any change to the clients."""
         while True:
             await asyncio.sleep(REFUSAL_SECONDS)
             self._refuse(find)
 
     def _refuse(self, find: Callable[[], Sequence[str]]) -> None:
+        """Send all clients the list of excluded certificates, if it has changed."""
         with suppress(QuorateError, OSError):  # of a registry that can't be read now
             refused = tuple(find())[-MAX_REFUSED:]
             if refused != self._refused:
@@ -226,10 +230,10 @@ class PeerDirectory:
 
 
 async def is_reachable(address: Address, port: int, authority: str) -> bool:
-    """Return whether a client's port accepts connections; nothing is sent there but the start of one.
+    """Return whether a client's port accepts connections; only a TLS handshake is performed.
 
     Args:
-        authority: that of the port, as PEM.
+        authority: the port's certificate authority, as PEM.
     """
     try:
         context = ssl.create_default_context(cadata=authority)

@@ -1,6 +1,6 @@
-"""The download of a request's chunks from other clients, from several at once.
+"""Downloads a request's chunks from several other clients at once.
 
-A chunk is used only if it matches its SHA-256. What no client sends in time is requested from the server.
+A chunk is used only if it matches its SHA-256. Chunks that no client sends in time are requested from the server.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ class PeerFailed(Exception):
 
 @dataclass(frozen=True)
 class DownloadActions:
-    """What a download needs from its surroundings.
+    """The callbacks through which a `ChunkDownload` talks to other clients and the server.
 
     Args:
         fetch: returns a chunk, given the number of a client and the chunk's SHA-256; b"" if it has yet to arrive there.
             Raises `ChunkNotHeld` or `PeerFailed`.
-        on_chunk: is called when a chunk has been written to its place.
+        on_chunk: called after a chunk has been written to the request's file.
         request: asks the server for chunks.
         report: tells the server which chunks have arrived, and which clients have sent wrong ones.
-        suspend: is called with a client that is not to be asked again for a while.
+        suspend: called with the number of a client that should not be asked again for a while.
     """
 
     fetch: Callable[[int, str], Awaitable[bytes]]
@@ -49,13 +49,13 @@ class DownloadActions:
 
 
 class ChunkDownload:
-    """The download of some of a request's chunks.
+    """Downloads some of a request's chunks from other clients, and falls back to the server.
 
     Args:
-        partial: receives them.
+        partial: the partially received request, to which chunks are written.
         sources: the clients that have a chunk, by its SHA-256, the preferred one first.
         timeout: seconds that a chunk may take.
-        at_once: chunks that are fetched at the same time, at most.
+        at_once: maximum number of chunks that are fetched concurrently.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class ChunkDownload:
         self._report()
 
     def chunk_arrived(self, sha256: str) -> None:
-        """Note a chunk that was written to its place, from wherever it came."""
+        """Record that a chunk has been stored, whether it came from the server or from another client."""
         self._progress = time.monotonic()
         self._open.discard(sha256)
         if sha256 in self._from_server:
@@ -110,31 +110,34 @@ class ChunkDownload:
         self._changed.set()
 
     def _deadline(self) -> float:
-        """Return until when to wait for the next chunk.
+        """Return the monotonic time until which to wait for the next chunk.
 
-        While the server still sends this client's own share, others wait for theirs, too. If that has taken long, the
-        server is slow, and others may need as long again.
+        There is no deadline while the server is still sending this client's own share, since the other clients are
+        waiting for theirs too. If that took long, the server is slow, and the other clients may need as long again.
         """
         return inf if self._from_server else self._progress + max(self._timeout, self._server_seconds)
 
     def _give_up(self) -> None:
-        """Request all that is open from the server; the clients that were to send it only let this one wait."""
+        """Mark all outstanding chunks to be requested from the server, and suspend the peers that did not deliver."""
         for peer in self._waited_for:
             self._actions.suspend(peer)
         self._unavailable = list(self._open)
 
     def _request_unavailable(self) -> None:
+        """Request from the server the outstanding chunks that no other client can provide."""
         unavailable, self._unavailable = [each for each in self._unavailable if each in self._open], []
         if unavailable:
             self._open.difference_update(unavailable)
             self._actions.request(unavailable)
 
     def _report(self) -> None:
+        """Report the newly fetched chunks, and the peers that sent corrupt chunks, to the server."""
         if self._fetched or self._wrong:
             self._actions.report(self._fetched, self._wrong)
             self._fetched, self._wrong = [], []
 
     def _try_next_source(self, sha256: str) -> None:
+        """Queue a chunk for the next peer that has it, or mark the chunk as unavailable if no peer is left."""
         while peers := self._sources[sha256]:
             if (queue := self._queues.get(peers.pop(0))) is not None:
                 queue.put_nowait(sha256)
@@ -143,7 +146,7 @@ class ChunkDownload:
         self._changed.set()
 
     async def _fetch_from(self, peer: int) -> None:
-        """Fetch chunks from a client, one after another, until it fails."""
+        """Fetch the chunks queued for one peer in turn; if the peer fails, reassign them to other sources."""
         queue, sha256 = self._queues[peer], ""
         try:
             while True:

@@ -1,4 +1,4 @@
-"""A client's part in the exchange of chunks: it serves those that it has, and downloads those that it lacks."""
+"""A client's side of the chunk exchange: it serves the chunks it has, and downloads the chunks it lacks."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _IN_FLIGHT = 1 << 26  # bytes of chunks that are fetched at the same time
 
 
 class PeerExchange:
-    """The exchange of chunks of one client; without `[federation] peers`, it does nothing.
+    """One client's chunk exchange with other clients; does nothing unless `[federation] peers` is set.
 
     Args:
-        identity: the client's.
-        settings: the recipe's.
-        log: is called with each event, as a line of text.
+        identity: this client's identity.
+        settings: the recipe's [federation] settings.
+        log: callback that receives each event as a line of text.
         send: sends the server a message, if the client is connected; it returns at once.
-        on_chunk: is called when another client's chunk has been written to its place in the request.
+        on_chunk: called after a chunk from another client has been written to the request's file.
     """
 
     def __init__(
@@ -66,14 +66,14 @@ class PeerExchange:
 
     @property
     def expected(self) -> tuple[type[MessageHeader], ...]:
-        """The messages that the server may send for this purpose."""
+        """The chunk-exchange message types that the server may send."""
         return FROM_SERVERS if self._settings.peers else ()
 
     async def facts(self, server: str) -> dict[str, float]:
-        """Open the port for other clients, and return what the server must know.
+        """Open the port for other clients, and return its number as a fact for this client's `Hello`.
 
         Args:
-            server: its address, HOST:PORT.
+            server: the server's address, as HOST:PORT.
         """
         if not self._settings.peers:
             return {}
@@ -85,18 +85,18 @@ class PeerExchange:
                 self._port = ChunkPort(self._identity, self._own, self._settings)
             self._addresses, self._number = addresses, await self._port.open(addresses)
             if self._number:
-                self._log(f"other clients can download requests from this one at port {self._number}")
+                self._log(f"other clients can download requests from this client at port {self._number}")
             else:
                 self._log(Problem("can't open a port for other clients: this client only downloads from them"))
         return {PORT: float(self._number)}
 
     def enter(self, cache: ChunkCache) -> None:
-        """Serve what the client has from before it connected."""
+        """Offer other clients the chunks that this client had cached before it connected."""
         if self._port is not None and self._partial is None:
             self._port.share_cache(cache.locations())
 
     def receive(self, partial: PartialRequest) -> None:
-        """Begin to receive a request, instead of an earlier one."""
+        """Switch to a new incoming request: stop downloading the previous one, and share the new one's chunks."""
         self.stop()
         if self._port is not None:
             self._partial = partial
@@ -110,7 +110,7 @@ class PeerExchange:
             self._download.chunk_arrived(sha256)
 
     def handle(self, header: MessageHeader) -> None:
-        """Process one of the server's messages.
+        """Handle a chunk-exchange message from the server: a list of excluded clients, or of peers to download from.
 
         Raises:
             MalformedMessage: if it does not fit the request.
@@ -124,7 +124,7 @@ class PeerExchange:
             self._begin(self._partial, header.peers)
 
     def stop(self) -> None:
-        """Download nothing more of the current request, which is complete, dropped or interrupted."""
+        """Stop downloading the current request, because it is complete, dropped or interrupted."""
         if self._task is not None:
             self._task.cancel()
         if self._port is not None:
@@ -138,13 +138,13 @@ class PeerExchange:
             await self._port.close()
 
     def _begin(self, partial: PartialRequest, peers: Sequence[Peer]) -> None:
-        """Download the chunks that others have; those of clients that can't be asked are requested from the server."""
+        """Start downloading chunks from the listed peers; chunks of unusable peers are requested from the server."""
         chunks, now = partial.header.chunks, time.monotonic()
         sources: dict[str, list[int]] = {}
         usable = dict[int, Peer]()
         for peer in peers:
             if any(number >= len(chunks) for number in peer.chunks):
-                raise MalformedMessage("chunks of other clients that the request does not have")
+                raise MalformedMessage("a list of peers with chunks that are not part of the request")
             if self._suspended.get(peer.number, 0.0) <= now and self._is_valid(peer):
                 usable[peer.number] = peer
             for number in peer.chunks:
@@ -157,6 +157,7 @@ class PeerExchange:
         self._task = start_task(_run(self._download, channels), "download from peers", self._log)
 
     def _is_valid(self, peer: Peer) -> bool:
+        """Return whether a peer has an address that this client may connect to, and valid credentials."""
         if not any(may_connect(own, peer.host) for own in self._addresses):
             return False
         try:
@@ -192,6 +193,7 @@ class PeerExchange:
 
 
 def _numbered(numbers: Mapping[str, int], chunks: Sequence[str]) -> tuple[int, ...]:
+    """Return the sorted indices of chunks, given their SHA-256 digests."""
     return tuple(sorted(numbers[sha256] for sha256 in chunks))
 
 

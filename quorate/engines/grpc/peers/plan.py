@@ -1,7 +1,8 @@
-"""Which chunks of a request the server sends to which client, and which ones clients fetch from each other.
+"""Plans which chunks of a request the server sends to each client, and which chunks clients fetch from each other.
 
-Clients are divided into groups. The server sends each chunk to one client of a group, where the others get it: thus a
-group takes little more than one copy from the server, and each client sends about as much as it receives.
+Clients are divided into groups. The server sends each chunk to one client of a group, and the other members fetch it
+from that client. So a group needs little more than one copy from the server, and each client sends about as much as it
+receives.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 GROUP = 32
-"""Clients that exchange chunks, at most."""
-_UPLOADS = 4  # clients that can't be reached, for each one that can: they take, and give nothing
+"""The maximum number of clients in a group that exchanges chunks."""
+_UPLOADS = 4  # unreachable clients served per reachable client; they only download
 _SOURCES = 2  # of a chunk, at most
 
 
 @dataclass(frozen=True)
 class Share:
-    """What a client receives.
+    """The sources from which one client gets the chunks that it lacks.
 
     Args:
         direct: the SHA-256 of the chunks that the server sends.
-        sources: the clients that have each other chunk, the preferred one first.
+        sources: the clients that hold each remaining chunk, by its SHA-256, the preferred client first.
     """
 
     direct: list[str] = field(default_factory=list)
@@ -30,11 +31,11 @@ class Share:
 
 
 def plan(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collection[str]]) -> dict[int, Share]:
-    """Return what each client receives from where.
+    """Decide for each client which chunks the server sends directly, and which peers provide the rest.
 
     Args:
         missing: the SHA-256 of the chunks that each client lacks.
-        held: those that each client has which others can reach; it may be one of `missing`.
+        held: the SHA-256 of the chunks that each reachable client holds; such a client may also be in `missing`.
     """
     reachable = [client for client in missing if client in held]
     others = [client for client in missing if client not in held]
@@ -53,6 +54,7 @@ def plan(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collection[str
 
 
 def _plan_group(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collection[str]]) -> dict[int, Share]:
+    """Plan the chunk sources within one group of clients, balancing the uploads among them."""
     shares = {client: Share() for client in missing}
     holders: dict[str, list[int]] = {sha256: [] for chunks in missing.values() for sha256 in chunks}
     for client, chunks in held.items():
@@ -60,6 +62,7 @@ def _plan_group(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collect
             holders[sha256].append(client)
 
     def send(client: int, sha256: str) -> None:
+        """Plan that the server sends a chunk directly to a client, which becomes a source if it is reachable."""
         shares[client].direct.append(sha256)
         if client in held:
             holders[sha256].append(client)

@@ -26,17 +26,17 @@ from quorate.network.secure_server import server_credentials
 
 SERVICE, METHOD = "quorate.Peer", "Chunk"
 PATIENCE = 2.0
-"""Seconds for which a request waits here, for its chunk to arrive or for others to be sent."""
+"""Seconds that a peer's request waits for its chunk to arrive here, or for a free upload slot."""
 _UPLOADS = 4  # chunks that are sent at once
 _CALLS = 256  # requests that are accepted at once
 _REQUEST_BYTES = 1 << 10  # at most
 
 
 class ChunkPort:
-    """A client's port for other clients.
+    """The gRPC server through which a client serves chunks to other clients.
 
     Args:
-        identity: the client's.
+        identity: this client's identity.
         own: certificates of the port.
     """
 
@@ -48,7 +48,7 @@ class ChunkPort:
         self._request: PartialRequest | None = None
         self._receiving = False
         self.refused: Collection[str] | None = None
-        """The SHA-256 of certificates whose owners are not served; None: nobody is, until the server has sent it."""
+        """SHA-256 digests of excluded clients' certificates; None until the server sends them, refusing everyone."""
 
     async def open(self, addresses: Sequence[Address]) -> int:
         """Listen at addresses of this machine, and return the port; 0 if that is not possible."""
@@ -78,17 +78,17 @@ class ChunkPort:
         self._cached, self._request = cached, None
 
     def share_request(self, request: PartialRequest) -> None:
-        """Serve the chunks of a request, also those that are still to arrive, and no others."""
+        """Serve only the chunks of this request, including those that have yet to arrive."""
         self._cached, self._request, self._receiving = {}, request, True
         self.chunk_arrived()
 
     def chunk_arrived(self) -> None:
-        """Look again for the chunks that others wait for."""
+        """Wake up the peers' calls that are waiting for a chunk, so that they check again."""
         arrival, self._arrival = self._arrival, asyncio.Event()
         arrival.set()
 
     def stop_receiving(self) -> None:
-        """Let nobody wait for the request's missing chunks."""
+        """Mark the request's missing chunks as no longer expected, so that peers stop waiting for them."""
         self._receiving = False
         self.chunk_arrived()
 
@@ -122,7 +122,7 @@ class ChunkPort:
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[bool]:
-        """Wait until few enough chunks are being sent; yield whether that is so in time."""
+        """Wait up to `PATIENCE` seconds for a free upload slot, and yield whether one was acquired."""
         try:
             async with asyncio.timeout(PATIENCE):
                 await self._uploads.acquire()

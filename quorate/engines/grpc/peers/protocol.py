@@ -1,7 +1,7 @@
-"""The messages by which clients and server arrange that clients download chunks from each other.
+"""The messages with which the server and its clients coordinate chunk downloads between clients.
 
-A client reports in `Hello` the port at which it serves chunks. Only such a client is sent, or may send, what is here.
-Chunks are numbered as in the request's header.
+A client reports in `Hello` the port at which it serves chunks. Only such a client receives or may send the messages in
+this module. Chunks are numbered as in the request's header.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from pydantic import BaseModel, ConfigDict, Field, IPvAnyAddress
 from quorate.network.frames import Count, Digest, Id, MessageHeader
 
 PORT = "peer port"
-"""The name of the fact in `Hello`; 0 if the client only downloads."""
+"""The name of the fact in `Hello` that holds the client's peer port; its value is 0 if the client only downloads."""
 MIN_PORT = 1024
-"""The lowest port that a client may report: those below belong to a machine's services."""
+"""The lowest port that a client may report: lower ports are reserved for system services."""
 MAX_REFUSED = 14_000
-"""Certificates that fit into a message."""
+"""The maximum number of certificates in a `Refused` message."""
 
 _Certificate = Annotated[str, Field(max_length=4096)]
 _Chunks = Annotated[tuple[Count, ...], Field(max_length=1 << 17)]
 
 
 class PortCredentials(BaseModel):
-    """The proof that a port is a client's; see `credentials`.
+    """The proof that a peer port belongs to a client; see `credentials`.
 
     Args:
         authority: the certificate authority of the port, as PEM.
-        certificate: the client's.
-        signature: of `authority`, by the key of `certificate`.
+        certificate: the client's certificate.
+        signature: signature of `authority`, made with the key of `certificate`.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -40,9 +40,10 @@ class PortCredentials(BaseModel):
 
 
 class Refused(MessageHeader):
-    """The SHA-256 of the certificates whose owners must not be served any more.
+    """The SHA-256 digests of the certificates whose owners must no longer be served.
 
-    The server sends it when a client connects, which then sends `PortOffer`, and whenever there is a change.
+    The server sends this message whenever the list changes, and when a client connects; the client then sends
+    `PortOffer`.
     """
 
     kind = "refused"
@@ -50,7 +51,7 @@ class Refused(MessageHeader):
 
 
 class PortOffer(MessageHeader):
-    """A client's port can be checked, and named to others."""
+    """A client's notice that the server can check its port, and advertise it to other clients."""
 
     kind = "port"
     credentials: PortCredentials
@@ -69,7 +70,7 @@ class Peer(BaseModel):
 
 
 class Peers(MessageHeader):
-    """The chunks of the request before this message that the server does not send, and who has them."""
+    """The clients from which to download the chunks of the preceding request that the server does not send itself."""
 
     kind = "peers"
     id: Id
@@ -77,7 +78,7 @@ class Peers(MessageHeader):
 
 
 class MissingChunks(MessageHeader):
-    """No other client has sent these chunks in time: the server must."""
+    """A client's request to the server for chunks that no other client has delivered in time."""
 
     kind = "missing"
     id: Id
@@ -85,7 +86,7 @@ class MissingChunks(MessageHeader):
 
 
 class Downloaded(MessageHeader):
-    """The chunks that other clients have sent, and the numbers of clients that have sent wrong ones."""
+    """A client's report of the chunks received from other clients, and of the clients that sent corrupt chunks."""
 
     kind = "fetched"
     id: Id

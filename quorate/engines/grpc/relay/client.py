@@ -66,14 +66,14 @@ _FAILURES = (ServerUnreachable, MalformedMessage, grpc.RpcError, grpc.aio.BaseEr
 
 @dataclass(frozen=True)
 class Participation:
-    """A client's part in a run that has started, for the thread of its program.
+    """Everything that a client's program thread needs to take part in a run that has started.
 
     Args:
         run: the run's id.
-        start: what the server has sent to all clients.
-        endpoint: the rank's messages to the others.
+        start: the `Start` message that the server has sent to all clients.
+        endpoint: the rank's endpoint for messages to and from other ranks.
         report: sends a message to the server.
-        restored: the step after which all ranks continue; it follows the report of `Checkpoints`.
+        restored: the step after which all ranks continue; it is set after the client has reported `Checkpoints`.
     """
 
     run: str
@@ -88,14 +88,14 @@ class RelayClient:
 
     Args:
         configuration: hashes of the recipe's tables, by key.
-        facts: about the client: `samples`, ...
+        facts: numeric facts about the client, such as `samples`.
         work: runs the client's rank to the end of its program, in a thread of its own.
-        log: is called with each event, as a line of text.
-        again: what to do after a failure, for error messages.
-        missed: is called with the id of a run that had ended when this process took part, and raises an error if the
-            client has no result of it.
-        note: is logged if the server can't be reached at first.
-        compare: returns how the client's data differ from those that a description is of.
+        log: callback that receives each event as a line of text.
+        again: hint on how to continue after a failure, for error messages.
+        missed: callback that receives the id of a run that had already ended when this process joined; it raises if the
+            client has no result of that run.
+        note: text to log if the first attempt to reach the server fails.
+        compare: returns how the client's data differ from a given data description.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class RelayClient:
         self._last_contact, self._outages = time.monotonic(), OutageLog(log)
 
     async def run(self, give_up: float | None = None) -> dict[str, float | None]:
-        """Take part until the run is finished, and return the measures of its model.
+        """Take part until the run is finished, and return the metrics of the final model.
 
         Args:
             give_up: seconds without contact with the server after which to stop, before the run has started; None:
@@ -142,6 +142,7 @@ class RelayClient:
             await asyncio.wait([self._result], timeout=seconds)
 
     async def _run(self, give_up: float | None) -> dict[str, float | None]:
+        """Connect, and reconnect after each failure, until the run is finished; return the final metrics."""
         attempt, self._last_contact = 0, time.monotonic()
         while True:
             contact_before, reasons = self._last_contact, list[str]()
@@ -205,9 +206,7 @@ class RelayClient:
             assert isinstance(admission, Admission)
             if self._server and admission.process != self._server:
                 if self._participation is not None:
-                    raise RunError(
-                        "the server was started again, and this client's program can't continue", self._again
-                    )
+                    raise RunError("the server was restarted, and this client's program can't continue", self._again)
                 self._session = Session()
             if not self._server:
                 name = f"`{welcome.name}`, client {welcome.number}"
@@ -228,13 +227,13 @@ class RelayClient:
                 writer.cancel()
 
     async def _show_life(self) -> None:
-        """Tell the server regularly that this process still runs; it may be frozen, though its connection is not."""
+        """Send periodic heartbeats, so that the server can detect a frozen process whose connection is still open."""
         while True:
             await asyncio.sleep(self._settings.keepalive)
             self._session.confirm()
 
     def _enter(self, welcome: Welcome) -> KeyAgreement:
-        """Create the key for messages of other clients, once for a run."""
+        """Return this client's key agreement for encrypting messages between clients; it is created once per run."""
         if self._welcome is None or self._welcome.run != welcome.run or self._keys is None:
             if self._participation is not None:
                 raise RunError("the server has begun another run", "start this client again to take part in it")
@@ -246,7 +245,7 @@ class RelayClient:
         return self._keys
 
     async def _receive(self, call: Any, expected: Sequence[type[MessageHeader]]) -> MessageHeader:
-        """Return a message of the handshake."""
+        """Read the server's next handshake message; raise if it is a refusal."""
         header, _ = await read_message(call, expected, self._settings.stall)
         self._refused(header)
         self._last_contact = time.monotonic()
@@ -293,13 +292,13 @@ class RelayClient:
             reading.cancel()
 
     def _require_no_failure(self) -> None:
-        """Raise the error with which this client's program has ended, if it has."""
+        """Raise the error of this client's program, if the program has failed."""
         error = self._result.result() if self._result is not None and self._result.done() else None
         if error is not None:
             raise error if isinstance(error, QuorateError) else RunError(f"{type(error).__name__}: {error}") from error
 
     async def _leave(self, call: Any, reading: asyncio.Task[Any], error: QuorateError) -> None:
-        """Inform the server why this client ends, and wait for a moment until it closes the stream."""
+        """Tell the server why this client exits, and wait briefly for it to close the stream."""
         self._session.send(frame(Failed(id=NO_REQUEST, why=error.problem[:2000])))
         until = time.monotonic() + _FAREWELL_SECONDS
         while (left := until - time.monotonic()) > 0:
@@ -336,7 +335,9 @@ class RelayClient:
         assert keys is not None
         ciphers, names = keys.ciphers(start.keys)
         if ciphers:
-            self._log(f"messages between clients are encrypted; they are {', '.join(f'`{name}`' for name in names)}")
+            self._log(
+                f"messages between clients are encrypted; the clients are {', '.join(f'`{name}`' for name in names)}"
+            )
 
         def report(header: MessageHeader) -> None:
             loop.call_soon_threadsafe(self._session.send, frame(header))
@@ -345,12 +346,13 @@ class RelayClient:
             self._session.send(frame(header, content))
 
         def complain(src: int, error: MalformedMessage) -> None:
+            """Report a client's invalid message to the server; fail this rank if the server's own rank has sent it."""
             if src < len(start.keys):
                 self._session.send(frame(Complaint(rank=src, why=error.problem[:500])))
             else:
                 endpoint.fail(RunError(f"the server's rank has sent {error.problem}", error.hint))
 
-        # The run can't continue without rank 0. So that no other client can end it there, the server excludes that one.
+        # The run needs rank 0, so the sender of an invalid message is excluded instead of making rank 0 fail.
         on_invalid = complain if welcome.number == 0 else None
         endpoint = Endpoint(welcome.number, welcome.size, transmit, welcome.chunk, ciphers, on_invalid)
         participation = Participation(welcome.run, start, endpoint, report, Future())
@@ -358,7 +360,9 @@ class RelayClient:
         self._result = asyncio.wrap_future(in_thread(lambda: self._finish(participation)))
 
     def _finish(self, participation: Participation) -> BaseException | None:
-        """Run the program to its end; return its error, which asyncio would print if it came after the client's end."""
+        """Run the program and report its result; return any error instead of raising it, lest asyncio print it at
+        exit.
+        """
         try:
             participation.report(self._work(participation))
         except BaseException as error:

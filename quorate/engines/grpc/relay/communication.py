@@ -27,16 +27,16 @@ _GATHER, _REDUCE, _BROADCAST = (1 << 20) + 1, (1 << 20) + 2, (1 << 20) + 3  # ta
 
 
 class Worker(Node, Protocol):
-    """What communication needs of a rank's node for all ranks."""
+    """The interface that `RelayCommunication` needs from a rank's top-level (all-ranks) node."""
 
     endpoint: Endpoint
 
     def pending(self, what: str, future: Future[T]) -> Work[T]:
-        """Return a call of the endpoint, named for errors, as one that the program awaits."""
+        """Wrap an endpoint's future as `Work` that the program can await; `what` names the call in errors."""
 
 
 class RelayCommunication:
-    """The communication of a rank's node, or of one for a group."""
+    """Mixin that implements messages and collectives over the relay, for a rank's node or a group node."""
 
     rank: int
     size: int
@@ -45,9 +45,9 @@ class RelayCommunication:
         """Prepare for communication.
 
         Args:
-            worker: the node for all ranks.
-            members: the ranks by their numbers in the whole run; this object numbers them in this order, from 0.
-            tag_offset: is added to all tags.
+            worker: the rank's top-level node, which spans all ranks.
+            members: global ranks of the members; this object numbers them in this order, from 0.
+            tag_offset: offset that is added to all tags.
         """
         self._worker, self._members, self._tag_offset = worker, members, tag_offset
         self._started = OrderedCompletion()
@@ -55,7 +55,7 @@ class RelayCommunication:
     # Messages.
 
     def _departure(self, departed: Departed) -> Departed:
-        """Return the departure of a rank of the whole run as this node's caller numbers it."""
+        """Translate the global rank in a `Departed` error into this node's own numbering."""
         return departed
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Work[None]:
@@ -78,6 +78,7 @@ class RelayCommunication:
         )
 
     def _pending(self, what: str, future: Future[S], result: Callable[[S], T]) -> Work[T]:
+        """Wrap an endpoint's future as `Work` whose value is mapped by `result`, renumbering any `Departed` error."""
         work = self._worker.pending(what, future)
 
         def block() -> None:
@@ -103,6 +104,7 @@ class RelayCommunication:
         total = flat.new_empty(flat.shape)
 
         def complete() -> None:
+            """Sum this rank's chunk in ring order, send it to all other ranks, and collect their summed chunks."""
             given = {other: addend.wait()[1][0] for other, addend in addends.items()} | {rank: chunks[rank]}
             own = given[(rank - 1) % size].clone()
             for back in range(2, size + 1):
@@ -139,7 +141,7 @@ class RelayCommunication:
 
 
 class RelayGroupNode(RelayCommunication, GroupNode):
-    """A member of a group."""
+    """A rank's node for relayed communication within a group of ranks."""
 
     def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
         GroupNode.__init__(self, worker, ranks)

@@ -28,8 +28,8 @@ class PairCipher:
     """The encryption between this client and another one.
 
     Args:
-        sending: the key of messages to the other one, 32 bytes.
-        receiving: the key of messages from there.
+        sending: the key for messages to the other client, 32 bytes.
+        receiving: the key for messages from the other client.
     """
 
     def __init__(self, sending: bytes, receiving: bytes) -> None:
@@ -37,16 +37,16 @@ class PairCipher:
         self._sent = self._received = 0
 
     def encrypt(self, content: bytes, label: bytes) -> bytes:
-        """Return the next content to the other client, encrypted, 16 bytes longer.
+        """Encrypt the next message to the other client; the result is 16 bytes longer.
 
         Args:
-            label: what must arrive with it unchanged.
+            label: associated data, which is authenticated but not encrypted.
         """
         self._sent += 1
         return self._sending.encrypt(self._sent.to_bytes(12, "big"), content, label)
 
     def decrypt(self, content: bytes | memoryview, label: bytes) -> bytes:
-        """Return the next content from the other client.
+        """Decrypt the next message from the other client.
 
         Raises:
             DataError: if it or its label was changed, or it is not the next one.
@@ -55,14 +55,14 @@ class PairCipher:
         try:
             return self._receiving.decrypt(self._received.to_bytes(12, "big"), bytes(content), label)
         except InvalidTag as error:
-            raise DataError("it was changed, repeated or left out on its way") from error
+            raise DataError("it was modified, repeated or dropped in transit") from error
 
 
 class KeyAgreement:
-    """The key of a client's process.
+    """A client process's signed X25519 key, from which it derives a cipher for each other client.
 
     Args:
-        identity: the client's.
+        identity: this client's identity.
         run: the run's id.
     """
 
@@ -73,13 +73,13 @@ class KeyAgreement:
         self.public = SignedKey(key=self._public.hex(), certificate=identity.cert.decode(), signature=signature.hex())
 
     def ciphers(self, keys: Sequence[SignedKey | None]) -> tuple[dict[int, PairCipher], list[str]]:
-        """Return the encryption between this client and each other one, by number, and the names of all.
+        """Verify all clients' keys; return a cipher for each other client, by number, and the names of all clients.
 
         Args:
-            keys: of all clients, as the server has distributed them; None for one that does not take part.
+            keys: all clients' keys as distributed by the server; None for a client that does not take part.
 
         Raises:
-            RunError: if a key is not of a client of this federation, or two are of the same one.
+            RunError: if a key does not belong to a client of this federation, or two belong to the same client.
         """
         found, names, number = dict[int, PairCipher](), list[str](), self._identity.number
         if number >= len(keys) or keys[number] != self.public:
@@ -104,6 +104,7 @@ class KeyAgreement:
         return found, names
 
     def _owner(self, number: int, signed: SignedKey) -> str:
+        """Verify a key's signature, and return the name of the client that has signed it."""
         content = _signed(self._run, number, bytes.fromhex(signed.key))
         certificate, signature = signed.certificate.encode(), bytes.fromhex(signed.signature)
         return x509.client_that_signed(certificate, self._identity.ca, content, signature)
@@ -116,6 +117,7 @@ class KeyAgreement:
 
 
 def _signed(run: str, number: int, public: bytes) -> bytes:
+    """Return the bytes that a client signs to bind its public key to a run and its client number."""
     return f"quorate key of client {number} in run {run}: ".encode() + public
 
 

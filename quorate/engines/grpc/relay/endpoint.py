@@ -1,8 +1,8 @@
-"""A rank's messages to and from the others: in chunks, with flow control.
+"""Sends and receives a rank's messages in chunks, with credit-based flow control.
 
-A rank may send another one a window of bytes that no call there expects yet. It may send more when they are received,
-so that neither a slow rank nor the server's memory fills up. Memory for a message is allocated once a call expects
-tensors of its shapes and dtypes.
+A rank may send another rank up to a window of bytes that no receive call expects yet, and more once those are consumed,
+so that neither a slow rank's nor the server's memory fills up. Memory for a message is allocated only when a call
+expects tensors of its shapes and dtypes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quorate.network.frames import MalformedMessage, MessageHeader, Spec
 from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch, specs_of
 
 _NAME = "message"
-_AHEAD = 1  # messages of a sender and tag, like one that was received before, that are received before they are due
+_AHEAD = 1  # messages per sender and tag that are buffered ahead of a call, if shaped like the previous one
 Received = tuple[int, Message]
 
 
@@ -46,7 +46,7 @@ class _Incoming:
 
     Args:
         content: (n,) of uint8, of which `position` bytes have arrived.
-        call: that it is for; None if there is none yet.
+        call: the receive call that the message is for; None if there is none yet.
     """
 
     tag: int
@@ -58,7 +58,7 @@ class _Incoming:
 
 @dataclass(eq=False)
 class _Call:
-    """A call that waits for a message.
+    """A receive call that is waiting for a message.
 
     Args:
         src: the sender; None: any of `members`, or any rank at all if these are None.
@@ -71,18 +71,18 @@ class _Call:
     members: Collection[int] | None = None
 
     def accepts(self, src: int, tag: int) -> bool:
-        """Return whether a message is for this call."""
+        """Return whether a message with this sender and tag matches this call."""
         return tag == self.tag and (src == self.src if self.src is not None else self.is_member(src))
 
     def is_member(self, src: int) -> bool:
-        """Return whether a rank may send such messages."""
+        """Return whether a rank is among the senders that this call allows."""
         return self.members is None or src in self.members
 
     def require(self, src: int, spec: Spec) -> None:
-        """Refuse a message that is not like the expected one.
+        """Check that a message's shapes and dtypes match those that this call expects.
 
         Raises:
-            MalformedMessage: with both.
+            MalformedMessage: if they don't; it names the received and the expected tensors.
         """
         like = self.like
         if isinstance(like, Ragged):  # where it has no rows, any number of them will do
@@ -94,21 +94,21 @@ class _Call:
         sent = ", ".join(f"{dtype}{list(shape)}" for dtype, shape in spec.tensors)
         raise MalformedMessage(
             f"{sent or 'an empty message'} instead of {described(self.like)} (tag {self.tag})",
-            "run all ranks by the same recipe, on data of the same form",
+            "run all ranks with the same recipe, on data of the same form",
         )
 
 
 @dataclass(eq=False)
 class _Peer:
-    """What is under way between this rank and another one.
+    """The state of the traffic between this rank and one other rank.
 
     Args:
         credit: bytes that may be sent now.
-        pending: bytes of `arrived`.
-        consumed: bytes received from it that it has no credit for yet.
-        gone: why it sends nothing more; "" while it does.
-        ended: its program has ended in order.
-        known: the form of the last message of each tag.
+        pending: total bytes in `arrived`.
+        consumed: bytes consumed from the peer for which no credit has been returned yet.
+        gone: why the peer has stopped sending; "" while it is active.
+        ended: whether the peer's program has ended normally.
+        known: shapes and dtypes of the last message with each tag.
     """
 
     credit: int
@@ -123,16 +123,16 @@ class _Peer:
 
 
 class Endpoint:
-    """The messages of one rank.
+    """Sends and receives the messages of one rank.
 
     `send` and `receive` are called by the program's thread, all other methods on the event loop.
 
     Args:
         transmit: sends a header, and the bytes after it, to a rank.
-        chunk: bytes of a chunk.
+        chunk: chunk size in bytes.
         ciphers: the encryption of messages between two clients, by rank.
-        on_invalid: is called with a rank that has sent an invalid message, and must have `left` or `fail` called. None:
-            the error ends this rank's program.
+        on_invalid: callback that receives a rank that has sent an invalid message, and must lead to a call of
+            `mark_departed` or `fail`. If None, the error ends this rank's program.
     """
 
     def __init__(
@@ -152,11 +152,11 @@ class Endpoint:
         self._peers = {peer: _Peer(self._window) for peer in range(size) if peer != rank}
         self._waiting = list[_Call]()
         self._received = list[tuple[int, int, Message]]()  # before they were due: source, tag and message
-        self._notified = set[tuple[int, int]]()  # ranks that have left, and tags whose receiver from any rank knows
+        self._notified = set[tuple[int, int]]()  # (rank, tag) departures already reported to a receive from any rank
         self._error: RunError | None = None
 
     def send(self, dst: int, message: Message, tag: int) -> Future[None]:
-        """Start to send a message; the result is there when its tensors may be written to."""
+        """Start sending a message; the future completes when its tensors may be modified again."""
         sent: Future[None] = Future()
         if dst == self.rank:
             self._loop.call_soon_threadsafe(self._deliver_own, tag, message)
@@ -169,7 +169,7 @@ class Endpoint:
     def receive(
         self, src: int | None, like: Message, tag: int, members: Collection[int] | None = None
     ) -> Future[Received]:
-        """Wait for the next message of a tag that no earlier call takes; see `Node.recv`.
+        """Return a future for the next message with a tag that no earlier call takes; see `Node.recv`.
 
         Args:
             members: the ranks that may send it; None for all.
@@ -213,13 +213,13 @@ class Endpoint:
 
     def _peer(self, rank: int) -> _Peer:
         if rank not in self._peers:
-            raise MalformedMessage(f"a message of rank {rank}, which does not exist")
+            raise MalformedMessage(f"a message from rank {rank}, which does not exist")
         return self._peers[rank]
 
     # Receiving.
 
     def arrived(self, header: MessageHeader, content: bytes | memoryview) -> None:
-        """Take a message from another rank.
+        """Handle a message chunk or a credit that has arrived from another rank.
 
         Raises:
             MalformedMessage: if there is no such rank.
@@ -229,29 +229,29 @@ class Endpoint:
         if isinstance(header, Credit):
             peer.credit += header.bytes
             if peer.credit > self._window:
-                self._on_invalid(header.src, MalformedMessage("more credit than it can give"))
+                self._on_invalid(header.src, MalformedMessage("more flow-control credit than its window allows"))
             self._transmit_next(header.src)
         elif peer.pending + peer.consumed + cost(content) > self._window:
-            self._on_invalid(header.src, MalformedMessage("more than it had credit for"))
+            self._on_invalid(header.src, MalformedMessage("more data than it had credit for"))
         else:
             peer.arrived.append((header, content))
             peer.pending += cost(content)
             self._advance(header.src)
 
     def _advance(self, src: int) -> None:
-        """Receive what has arrived from a rank, as far as calls expect it."""
+        """Consume the chunks queued from a rank for as long as their messages are expected, and return credit to it."""
         peer = self._peers[src]
         try:
             while peer.arrived and self._error is None:
                 header, content = peer.arrived[0]
                 if peer.incoming is None:
                     if not isinstance(header, Envelope):
-                        raise MalformedMessage("a part of no message")
+                        raise MalformedMessage("a message part without a preceding header")
                     peer.incoming = self._begin(src, peer, header)
                     if peer.incoming is None:
                         return
                 elif not isinstance(header, Part):
-                    raise MalformedMessage("a message within another one")
+                    raise MalformedMessage("a new message before the previous one was complete")
                 peer.arrived.popleft()
                 peer.pending -= cost(content)
                 peer.consumed += cost(content)
@@ -264,7 +264,7 @@ class Endpoint:
             self._on_invalid(src, error)
 
     def _begin(self, src: int, peer: _Peer, header: Envelope) -> _Incoming | None:
-        """Allocate the memory of a message; None if nothing expects it yet."""
+        """Allocate the buffer for an incoming message; return None if nothing expects the message yet."""
         tag, spec = header.tag, header.tensors
         call = next((each for each in self._waiting if each.accepts(src, tag)), None)
         if call is None:
@@ -280,7 +280,7 @@ class Endpoint:
     def _add(
         self, src: int, peer: _Peer, incoming: _Incoming, header: MessageHeader, content: bytes | memoryview
     ) -> None:
-        """Copy a chunk to its place, and deliver the message if it is complete."""
+        """Copy a chunk into its message's buffer, decrypting it if needed, and deliver the message once complete."""
         if src in self._ciphers:
             try:
                 content = self._ciphers[src].decrypt(content, _label(header))
@@ -288,7 +288,7 @@ class Endpoint:
                 raise MalformedMessage(f"a message that can't be decrypted: {error.problem}") from error
         start, incoming.position = incoming.position, incoming.position + len(content)
         if incoming.position > len(incoming.content) or (not len(content) and len(incoming.content)):
-            raise MalformedMessage("a message of another length than announced")
+            raise MalformedMessage("a message whose length differs from the announced one")
         if len(content):
             incoming.content.numpy()[start : incoming.position] = np.frombuffer(content, dtype=np.uint8)
         if incoming.position == len(incoming.content):
@@ -316,7 +316,7 @@ class Endpoint:
             self._fail_by(self.rank, error)
 
     def _expect(self, call: _Call) -> None:
-        """Add a call that waits for a message, and pass it what has arrived already."""
+        """Register a receive call, and match it against the messages that have already arrived."""
         if self._error is not None:
             call.result.set_exception(self._error)
             return
@@ -340,10 +340,10 @@ class Endpoint:
     # Ranks that leave, and the end.
 
     def left(self, rank: int, why: str, ended: bool = False) -> None:
-        """Note that a rank sends nothing more; what it has sent before is still received.
+        """Record that a rank will send nothing more; messages that it sent earlier can still be received.
 
         Args:
-            ended: its program has ended in order.
+            ended: whether the rank's program has ended normally.
 
         Raises:
             MalformedMessage: if there is no such rank.
@@ -354,7 +354,7 @@ class Endpoint:
         self._fail_receives()
 
     def _fail_receives(self) -> None:
-        """Fail the calls that wait for ranks which have left; those from any rank once for each of them."""
+        """Fail the receive calls that wait for departed ranks; a receive from any rank fails once per departed rank."""
         for call in list(self._waiting):
             peers = [rank for rank in self._peers if call.is_member(rank)]
             gone = [rank for rank in peers if self._peers[rank].gone and not self._may_come(rank, call.tag)]
@@ -376,11 +376,11 @@ class Endpoint:
                     incoming.call.result.set_exception(Departed(rank, peer.gone))
 
     def _may_come(self, src: int, tag: int) -> bool:
-        """Return whether a message of a tag has arrived from a rank that has left, but is not received yet."""
+        """Return whether a message with this tag has arrived from a rank, but has not been consumed yet."""
         return any(isinstance(header, Envelope) and header.tag == tag for header, _ in self._peers[src].arrived)
 
     def fail(self, error: RunError) -> None:
-        """Raise an error in all calls from now on."""
+        """Fail all pending and future sends and receives with `error`."""
         self._error = self._error or error
         waiting, self._waiting = self._waiting, []
         waiting += [peer.incoming.call for peer in self._peers.values() if peer.incoming and peer.incoming.call]
@@ -392,5 +392,5 @@ class Endpoint:
 
 
 def _label(header: MessageHeader) -> bytes:
-    """Return what is authenticated with an encrypted content."""
+    """Return the header bytes that are authenticated together with an encrypted chunk."""
     return header.model_dump_json().encode()

@@ -14,11 +14,11 @@ from quorate.engines.grpc.stream import ClientStream
 
 @dataclass(frozen=True)
 class Ranks:
-    """Who runs which rank of a program: client i has rank i.
+    """The assignment of a program's ranks to processes: client i has rank i.
 
     Args:
-        clients: their number.
-        hosted: the server's process has one more rank, the last.
+        clients: number of clients.
+        hosted: whether the server's process runs one more rank, the last.
         may_leave: ranks without which the program continues.
     """
 
@@ -34,18 +34,18 @@ class Ranks:
 
 @dataclass(eq=False)
 class Member:
-    """A client, which outlasts its streams.
+    """The server's record of one client, which persists across reconnections.
 
     Args:
         disconnected_at: when its last stream ended.
-        process: drawn by its process.
+        process: random id of the client's process.
         stream: None while it is disconnected.
         last_seen: when its last message arrived; None before its first connection.
-        interval: seconds between two messages that show that it still runs; None: it sends none.
-        silences: how often it was disconnected because none had arrived.
+        interval: seconds between two heartbeats; None if the client sends none.
+        silences: number of times that the client was disconnected for missing heartbeats.
         gone: why the run continues without it; "" while it takes part.
-        steps: done.
-        finished: its last message, when its program has ended.
+        steps: number of completed steps.
+        finished: the client's final message, once its program has ended.
     """
 
     number: int
@@ -72,13 +72,13 @@ class Member:
         self.stream.send_bytes(data)
 
     def silence(self, now: float, keepalive: float) -> float | None:
-        """Return for how many seconds a connected client should have shown that it runs, but has not; None if it has.
+        """Return the heartbeat timeout in seconds if this connected client has exceeded it, else None.
 
-        It may be frozen, its machine asleep, or its link so slow that one message takes longer. So it has twice as long
-        after each time that it was disconnected for this.
+        The client may be frozen, its machine asleep, or its link so slow that one message takes longer than the
+        timeout. So the timeout doubles each time that the client is disconnected for this reason.
 
         Args:
-            keepalive: the server's.
+            keepalive: the server's keepalive interval in seconds.
         """
         if self.stream is None or self.interval is None or self.last_seen is None:
             return None
@@ -101,10 +101,10 @@ class Member:
 
 
 def common_step(steps: Sequence[Sequence[int] | None]) -> int:
-    """Return the last step of which all ranks have a checkpoint; 0 if there is none.
+    """Return the latest step for which all ranks have a checkpoint; 0 if there is none.
 
     Args:
-        steps: of each rank; None for one that needs no checkpoint.
+        steps: each rank's checkpointed steps; None for a rank that needs no checkpoint.
     """
     sets = [set(each) for each in steps if each is not None]
     return max(set.intersection(*sets), default=0) if sets else 0

@@ -36,11 +36,11 @@ class RelayNode(RealRank, RelayCommunication):
     """This process as one rank; see `Node`.
 
     Args:
-        endpoint: the rank's messages.
-        recorder: of steps and checkpoints.
-        trace: of its computation.
+        endpoint: the rank's endpoint for messages.
+        recorder: recorder of steps and checkpoints.
+        trace: trace of the rank's computation.
         timeout: seconds to wait for a message.
-        now: returns real seconds since the run began; time between a crash and the resumption does not count.
+        now: returns wall time in seconds since the run began, excluding downtime between a crash and the resumption.
     """
 
     supports_point_to_point = True
@@ -64,6 +64,7 @@ class RelayNode(RealRank, RelayCommunication):
 
     def pending(self, what: str, future: Future[T]) -> Work[T]:
         def block() -> None:
+            """Wait for the future; raise if it times out or a background coroutine fails."""
             with self._waiting():
                 until = time.monotonic() + self._timeout
                 while not _completes(future):
@@ -124,7 +125,7 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
 
 
 def _completes(future: Future[Any]) -> bool:
-    """Wait for a while; return whether the future has a result, or an error."""
+    """Wait up to `_CHECK_SECONDS` for a future, and return whether it is done."""
     try:
         future.exception(_CHECK_SECONDS)
     except TimeoutError:

@@ -19,12 +19,12 @@ Text = Annotated[str, Field(max_length=2000)]
 
 
 class SignedKey(BaseModel):
-    """A client's public key for messages of other clients.
+    """A client's signed public key for encrypting messages between clients.
 
     Args:
         key: X25519, 32 bytes in hexadecimal.
-        certificate: the client's, as PEM.
-        signature: by the certificate's key, see `encryption`.
+        certificate: the client's certificate, as PEM.
+        signature: signature made with the certificate's key; see `encryption`.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -35,10 +35,10 @@ class SignedKey(BaseModel):
 
 
 class Attendance(MessageHeader):
-    """A client takes part, or has reconnected.
+    """A client's message that it joins the run, or has reconnected.
 
     Args:
-        process: drawn by its process, whose state is lost with it.
+        process: random id of the client's process, whose state is lost if it restarts.
         received: the number of messages that it has received.
     """
 
@@ -49,7 +49,7 @@ class Attendance(MessageHeader):
 
 
 class Admission(MessageHeader):
-    """The server's reply to `Attendance`, with the same numbers of its own."""
+    """The server's reply to `Attendance`, with its own process id and count of received messages."""
 
     kind = "admitted"
     process: Id
@@ -57,18 +57,18 @@ class Admission(MessageHeader):
 
 
 class Acknowledgement(MessageHeader):
-    """The number of messages that this side has received: the other one can forget them."""
+    """The number of messages that this side has received, which the other side no longer needs to buffer."""
 
     kind = "received"
     received: Count
 
 
 class Start(MessageHeader):
-    """All clients are connected.
+    """The server's signal to start the program, sent once all clients are connected.
 
     Args:
-        samples: of each rank that trains.
-        keys: of each client, by number; None for one that does not take part.
+        samples: number of samples of each rank that trains.
+        keys: each client's signed key, by number; None for a client that does not take part.
         evaluate: steps between two evaluations; 0 for none.
         checkpoint: steps between two checkpoints; 0 for none.
         absence: seconds for which client and server may be disconnected.
@@ -83,21 +83,21 @@ class Start(MessageHeader):
 
 
 class Checkpoints(MessageHeader):
-    """The steps of which a client has a checkpoint; None if it needs none, as it has no state."""
+    """The steps for which a client has a checkpoint; None if it has no state and so needs none."""
 
     kind = "saved"
     steps: Annotated[tuple[Count, ...], Field(max_length=64)] | None
 
 
 class Restoration(MessageHeader):
-    """The step after which all ranks continue; 0: they begin."""
+    """The step after which all ranks resume; 0 means that they start from scratch."""
 
     kind = "restore"
     step: Count
 
 
 class Envelope(MessageHeader):
-    """A message of tensors from rank to rank; its first bytes follow, and the others in `Part`."""
+    """The header of a tensor message between ranks; its first bytes follow, and the rest come in `Part` messages."""
 
     kind = "message"
     src: Count
@@ -115,7 +115,7 @@ class Part(MessageHeader):
 
 
 class Credit(MessageHeader):
-    """A rank lets another one send so many bytes more."""
+    """A flow-control grant that lets another rank send `bytes` more bytes."""
 
     kind = "credit"
     src: Count
@@ -124,7 +124,7 @@ class Credit(MessageHeader):
 
 
 class Departure(MessageHeader):
-    """A rank sends nothing more: it has left the run or, if `ended`, its program has ended."""
+    """Notice that a rank will send nothing more: it has left the run or, if `ended`, its program has finished."""
 
     kind = "left"
     rank: Count
@@ -133,7 +133,7 @@ class Departure(MessageHeader):
 
 
 class Complaint(MessageHeader):
-    """A rank has sent rank 0 an invalid message, and must leave the run."""
+    """Rank 0's report that another rank has sent it an invalid message, and must leave the run."""
 
     kind = "invalid"
     rank: Count
@@ -141,12 +141,12 @@ class Complaint(MessageHeader):
 
 
 class Commit(MessageHeader):
-    """A client has done a step.
+    """A client's report that it has completed a step.
 
     Args:
         computing: seconds that it has computed since the run began.
         metrics: see `Node.commit`.
-        measures: of the evaluation, if rank 0 has made one.
+        measures: evaluation metrics, if rank 0 has evaluated the model.
     """
 
     kind = "commit"
@@ -158,12 +158,12 @@ class Commit(MessageHeader):
 
 
 class Finished(MessageHeader):
-    """A client's program has ended.
+    """A client's report that its program has ended.
 
     Args:
-        sha256: of its parameters.
-        measures: of rank 0's parameters.
-        not_measured: reasons, by the names of measures that have failed.
+        sha256: digest of the client's parameters.
+        measures: evaluation metrics of rank 0's parameters.
+        not_measured: reason for each metric that could not be computed, by name.
     """
 
     kind = "finished"
@@ -178,5 +178,5 @@ FROM_SERVER = (*BETWEEN_RANKS, Acknowledgement, Admission, Start, Restoration, D
 
 
 def cost(content: bytes | memoryview) -> int:
-    """Return what a message with so many bytes after its header counts against the window."""
+    """Return the bytes that a message with this payload counts against the flow-control window."""
     return len(content) + 1024

@@ -1,4 +1,4 @@
-"""The way of messages from rank to rank through the server, which holds no more of them than their senders may send."""
+"""Routes messages between ranks through the server, which buffers no more than each sender's window."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _MOST_ENTRIES = 1 << 48  # of a tensor
 
 
 class Router:
-    """Passes messages on.
+    """Forwards messages between ranks, and enforces their flow-control windows.
 
     Args:
         members: the clients, by number.
         trace: counts the bytes of tensors.
-        chunk: bytes of a chunk.
+        chunk: chunk size in bytes.
         now: returns the run's time in seconds.
     """
 
@@ -32,10 +32,10 @@ class Router:
         self._window = WINDOW * chunk
         self._under_way: defaultdict[tuple[int, int], int] = defaultdict(int)  # bytes, by source and destination
         self.endpoint: Endpoint | None = None
-        """Of the server's own rank, the last; None if it has none."""
+        """The endpoint of the server's own rank, the last; None if the server runs no rank."""
 
     def relay(self, src: int, header: Envelope | Part | Credit, content: memoryview, data: bytes) -> None:
-        """Pass a client's message on.
+        """Validate a client's message, and forward it to its destination rank.
 
         Args:
             data: header and content as they have arrived.
@@ -59,18 +59,19 @@ class Router:
         else:
             self._under_way[src, dst] += cost(content)
         if self._under_way[dst, src] < 0 or self._under_way[src, dst] > self._window:
-            raise MalformedMessage("more than it had credit for")
+            raise MalformedMessage("more data than it had credit for")
         if not self._members[dst].gone:
             self._members[dst].session.send(data)
 
     def send(self, dst: int, header: MessageHeader, content: bytes) -> None:
-        """Send a message of the server's own rank."""
+        """Send a client a message from the server's own rank."""
         if isinstance(header, Envelope):
             self._count(header)
         if not self._members[dst].gone:
             self._members[dst].session.send(frame(header, content))
 
     def _count(self, header: Envelope) -> None:
+        """Record a message's tensor bytes in the trace."""
         now = self._now()
         self._trace.sent(header.src, header.dst, _tensor_bytes(header.tensors), now, now)
 
@@ -86,4 +87,4 @@ def _tensor_bytes(spec: Spec) -> int:
             raise ValueError
         return sum(count for _, count in byte_ranges([spec])[0][0])
     except (LookupError, ValueError) as error:
-        raise MalformedMessage("a message of impossible tensors") from error
+        raise MalformedMessage("a message that declares invalid tensors") from error

@@ -1,7 +1,8 @@
-"""The server of a program whose ranks exchange messages: it relays them, and may run the last rank itself.
+"""The server for programs whose ranks exchange messages: it relays the messages, and may run the last rank itself.
 
-Clients can't reach each other, so every message passes the server. It reads who sends how much to whom, and the
-content only of messages to its own rank. Everything here runs on the event loop, but the server's rank has a thread.
+Clients can't reach each other, so every message passes through the server. The server sees who sends how much to whom,
+but reads the content only of messages to its own rank. Everything here runs on the event loop, except the server's
+rank, which has its own thread.
 """
 
 from __future__ import annotations
@@ -56,25 +57,25 @@ class ServerRecorder(Recorder, Protocol):
 
     @property
     def saved(self) -> Sequence[int]:
-        """The steps from which the server can continue."""
+        """The steps for which the server has a checkpoint to resume from."""
 
     def resume(self, step: int) -> None:
-        """Begin after a step; called before all other methods but `saved`."""
+        """Resume recording after `step`; called before all other methods except `saved`."""
 
     def measured(self, step: int, measures: Mapping[str, float]) -> None:
-        """Note an evaluation by rank 0, before it commits the step."""
+        """Record rank 0's evaluation metrics for a step, before the step is committed."""
 
 
 class RelayServer:
-    """A run: its clients, and the server's own rank.
+    """Coordinates one relayed run: its clients, and the server's own rank.
 
     Args:
-        rules: what is required of clients.
+        rules: the requirements that clients must meet.
         record: the intervals of evaluations and checkpoints.
-        recorder: of all ranks.
-        trace: of the messages.
-        steps: of the whole run, for the status.
-        again: what to do after a failure, for error messages.
+        recorder: recorder for all ranks.
+        trace: trace of the messages.
+        steps: total steps of the run, for the status.
+        again: hint on how to continue after a failure, for error messages.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class RelayServer:
         self._accuracy: float | None = None
 
     def now(self) -> float:
-        """Return real seconds since the run began; time between a crash and the resumption does not count."""
+        """Return wall time in seconds since the run began, excluding downtime between a crash and the resumption."""
         return self._clock + time.monotonic() - self._began
 
     # Messages of clients.
@@ -122,7 +123,7 @@ class RelayServer:
         return self._end is not None
 
     def enter(self, member: Member, process: str, key: SignedKey) -> None:
-        """Begin a session with another process of a client; after the run's end, all that it receives is the end."""
+        """Start a session with a client's new process; if the run has already ended, it is only sent `End`."""
         member.session, member.process, member.key = Session(), process, key
         if self._end is not None:
             member.session.send(frame(self._end))
@@ -158,6 +159,7 @@ class RelayServer:
             self.changed.set()
 
     def _commit(self, member: Member, header: Commit) -> None:
+        """Record a client's completed step, which must directly follow its previous one."""
         if not self._resumed.done() or header.step != member.steps + 1:
             raise MalformedMessage(f"step {header.step} after step {member.steps}")
         member.steps, now = header.step, self.now()
@@ -169,7 +171,7 @@ class RelayServer:
         self._recorder.commit(member.number, header.step, now, header.loss, {}, {}, header.metrics)
 
     def _tell(self, header: MessageHeader) -> None:
-        """Send a message to all clients that take part, but the one that it is about; and to the server's rank."""
+        """Send a message to all active clients; a `Departure` skips its subject, and also goes to the server's rank."""
         about, data = header.rank if isinstance(header, Departure) else None, frame(header)
         for each in self.members:
             if not each.gone and each.number != about:
@@ -180,7 +182,7 @@ class RelayServer:
     # The run.
 
     async def gather(self) -> Start:
-        """Wait until all clients are connected, but those that are revoked; return what is sent to them.
+        """Wait until all clients except revoked ones are connected, then send and return the `Start` message.
 
         Raises:
             RunError: if the run is stopped, or a client is revoked without which the program can't run.
@@ -204,6 +206,7 @@ class RelayServer:
         raise self._error
 
     def _begin(self) -> Start:
+        """Send all clients the `Start` message and the departures so far, and return `Start`."""
         present = [None if each.gone else each for each in self.members]
         self._start = Start(
             samples=tuple(0 if each is None else int(each.facts.get("samples", 0)) for each in present),
@@ -219,10 +222,10 @@ class RelayServer:
         return self._start
 
     async def run(self, program: Callable[[RelayNode], Coroutine[Any, Any, Any]] | None) -> Finished:
-        """Relay messages until all programs have ended; return how rank 0's has.
+        """Relay messages until all ranks' programs have ended, and return rank 0's `Finished` message.
 
         Args:
-            program: of the server's own rank; None if it has none.
+            program: the program of the server's own rank; None if it runs no rank.
 
         Raises:
             QuorateError: if a rank has failed without which the program can't continue, or the run is stopped.
@@ -247,6 +250,7 @@ class RelayServer:
             timeouts.cancel()
 
     def _own_node(self) -> RelayNode:
+        """Create the node for the rank that runs in the server's process, and attach it to the router."""
         rank, size, settings = self.ranks.clients, self.ranks.size, self._rules.settings
 
         def on_invalid(src: int, error: MalformedMessage) -> None:
@@ -260,7 +264,7 @@ class RelayServer:
         return RelayNode(endpoint, _OwnRecorder(self, self._recorder), self._trace, settings.answer, self.now)
 
     def _choose_step(self) -> None:
-        """Once all ranks have named their checkpoints, choose the last common one, from which all continue."""
+        """Once all ranks have reported their checkpoints, resume all of them from the latest common step."""
         needed = {each.number for each in self.members if not each.gone}
         if self.ranks.hosted:
             needed.add(self.ranks.clients)
@@ -269,7 +273,9 @@ class RelayServer:
         saved = self._recorder.saved
         step = common_step([saved, *(self._saved[rank] for rank in needed)])
         if saved and not step:
-            self._rules.log(Problem("there is no step of which all ranks have a checkpoint: the run begins again"))
+            self._rules.log(
+                Problem("there is no step for which all ranks have a checkpoint: the run starts from the beginning")
+            )
         try:
             self._recorder.resume(step)
         except QuorateError as error:
@@ -285,7 +291,7 @@ class RelayServer:
         self._resumed.set_result(step)
 
     def choose_step(self) -> None:
-        """Name the checkpoints of the server's rank, and wait for the step after which all ranks continue."""
+        """Report the checkpoints of the server's rank, and block until the step to resume from has been chosen."""
 
         def choose() -> None:
             self._saved[self.ranks.clients] = self._recorder.saved
@@ -295,7 +301,7 @@ class RelayServer:
         self._resumed.result()
 
     def on_loop(self, function: Callable[[], None]) -> None:
-        """Call a function on the event loop from another thread, and wait for its end."""
+        """Run a function on the event loop from another thread, and wait until it returns."""
         done: Future[None] = Future()
 
         def call() -> None:
@@ -310,7 +316,7 @@ class RelayServer:
         done.result()
 
     async def _change(self, seconds: float) -> None:
-        """Wait for a change, at most for so long."""
+        """Wait up to `seconds` for the `changed` event."""
         self.changed.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -331,21 +337,21 @@ class RelayServer:
                     self._disconnect(each, f"nothing has arrived from it for {silence:g} seconds")
 
     def _disconnect(self, member: Member, why: str) -> None:
-        """End the stream of a client, which may return."""
+        """Close the stream of a client that has missed its heartbeats; the client may reconnect."""
         assert member.stream is not None
         member.silences += 1
         self._rules.log(Problem(f"client {member.number} `{member.name}` is disconnected: {why}"))
         member.stream.close(Refusal(why=f"this client was disconnected: {why}", final=False))
 
     def lose(self, number: int, why: str) -> None:
-        """Continue without a client, or end the run if the program can't."""
+        """Remove a client from the run, and fail the run if the program can't continue without it."""
         member = self.members[number]
         if not self.started or self._over or member.gone or member.finished is not None:
             return
         member.gone, member.session = why[:500], Session()
         text, goes_on = f"client {number} `{member.name}` has left: {member.gone}", number in self.ranks.may_leave
         if member.stream is not None:
-            what = "the run continues without this client" if goes_on else "the run has ended with this client"
+            what = "the run continues without this client" if goes_on else "the run has ended because of this client"
             member.stream.close(Refusal(why=f"{what}: {member.gone}", final=True))
         if not goes_on:
             self.fail(RunError(f"{text}; the program can't continue without rank {number}", self._again))
@@ -382,12 +388,14 @@ class RelayServer:
         await self.abort("the run is finished")
 
     def _is_uninformed(self, member: Member, patience: float) -> bool:
-        """Return whether a client has not confirmed the run's end, but may do so within some seconds."""
+        """Return whether a client has yet to acknowledge the run's end, and has been away at most `patience`
+        seconds.
+        """
         away = time.monotonic() - member.disconnected_at if member.stream is None else 0.0
         return not member.gone and not member.session.delivered and away <= patience
 
     async def abort(self, why: str) -> None:
-        """Inform all clients that are connected why the run has ended."""
+        """Close the streams of all connected clients, telling them why the run has ended."""
         self._over = True
         for each in self.members:
             if each.stream is not None:
@@ -407,7 +415,7 @@ class RelayServer:
 
 
 class _OwnRecorder:
-    """The recorder as the thread of the server's rank calls it."""
+    """A proxy through which the thread of the server's rank calls the recorder on the event loop."""
 
     def __init__(self, server: RelayServer, recorder: ServerRecorder) -> None:
         self._server, self._recorder = server, recorder

@@ -1,4 +1,4 @@
-"""The streams of clients to the server of a program whose ranks exchange messages: admission and reconnection."""
+"""Serves the clients' streams to the relay server, and handles admission and reconnection."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class RelayServicer:
 
     Args:
         identity: the server's certificate, and the clients that it knows.
-        rules: what is required of clients.
+        rules: the requirements that clients must meet.
     """
 
     def __init__(self, server: RelayServer, identity: ServerIdentity, rules: SessionRules) -> None:
@@ -69,7 +69,7 @@ class RelayServicer:
             await stream.finish(writer)
 
     async def _admit(self, context: Any, stream: ClientStream) -> Member | None:
-        """Connect the client that has opened a stream; None if it is rejected."""
+        """Run the handshake with a client that has opened a stream; return its `Member`, or None if it is rejected."""
         try:
             (pem,) = context.auth_context().get("x509_pem_cert", [b""])
             number, name = self._identity.authenticate_client(pem)
@@ -93,7 +93,7 @@ class RelayServicer:
             return None
         member = self._server.members[number]
         if member.finished is not None and member.process != attendance.process and not self._server.finished:
-            why = "this client's program has ended, but not those of all others"
+            why = "this client's program has ended, but other clients are still running"
             stream.close(Refusal(why=why, final=False))  # it tries again until it is informed of the end
             return None
         if self._rejects(self._absent(member, name, attendance.process), number, name, stream):
@@ -101,7 +101,9 @@ class RelayServicer:
         if is_base_unchecked(hello.facts, self._rules.fingerprints):
             self._rules.log(Problem(f"client {number} `{name}` may have another base model: {UNCHECKED_BASE}"))
         for file in other_code(hello, self._rules.fingerprints):
-            self._rules.log(Problem(f"client {number} `{name}` trains by other code: its `{file}` is not the server's"))
+            self._rules.log(
+                Problem(f"client {number} `{name}` trains with different code: its `{file}` is not the server's")
+            )
         if member.stream is not None:
             why = "another process has connected with the same certificate"
             member.stream.close(Refusal(why=why, final=member.process != attendance.process))
@@ -119,7 +121,7 @@ class RelayServicer:
         return member
 
     def _rejects(self, problem: str | None, number: int, name: str, stream: ClientStream) -> bool:
-        """Close the stream of a client that can't take part; return whether there is a problem."""
+        """If there is a `problem`, log it and refuse the client's stream; return whether the client was rejected."""
         if problem is not None:
             self._rules.log(Problem(f"client {number} `{name}` was rejected: {problem}"))
             stream.close(Refusal(why=problem, final=True))
@@ -136,15 +138,15 @@ class RelayServicer:
         return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
 
     def _absent(self, member: Member, name: str, process: str) -> str | None:
-        """Return why a client's process can't take part any more; None if it can, or the run has ended with it."""
+        """Return why a client's process can't rejoin, or None if it can; a client that restarted mid-run is dropped."""
         if self._server.finished:
             ended = f"the run has ended without `{name}`: {member.gone}; the other clients have the trained model"
             return ended if member.gone else None
         if not self._server.started or (member.process == process and not member.gone):
             return None
         if not member.gone and member.stream is not None:
-            return f"another process takes part as `{name}`"
-        self._server.lose(member.number, "its process was started again, and has lost its state")
+            return f"another process is already taking part as `{name}`"
+        self._server.lose(member.number, "its process was restarted, and has lost its state")
         return f"the run continues without `{name}`: {member.gone}"
 
     def _receive(self, member: Member, data: bytes) -> None:

@@ -12,7 +12,7 @@ _MESSAGES, _BYTES = 32, 1 << 20  # received since the last acknowledgement, afte
 
 
 class Session:
-    """One side of a connection. It keeps what it has sent until the other side has acknowledged it."""
+    """One side of a reliable connection, which buffers sent messages until the other side acknowledges them."""
 
     def __init__(self) -> None:
         self._kept: deque[bytes] = deque()
@@ -27,14 +27,14 @@ class Session:
             self._write(data)
 
     def connect(self, write: Callable[[bytes], None], received: int) -> None:
-        """Use a new stream, and send again what the other side lacks.
+        """Switch to a new stream, and resend the messages that the other side has not received.
 
         Args:
             write: sends bytes over the stream, without waiting.
             received: the number of messages that the other side has received.
 
         Raises:
-            MalformedMessage: if it can't have received so many, or has acknowledged more.
+            MalformedMessage: if `received` exceeds the messages sent, or is below an earlier acknowledgement.
         """
         self.acknowledge(received)
         self._write = write
@@ -42,13 +42,13 @@ class Session:
             write(data)
 
     def disconnect(self) -> None:
-        """Keep messages until there is another stream."""
+        """Detach from the stream; messages are buffered until the next `connect`."""
         self._write = None
 
     def acknowledge(self, received: int) -> None:
-        """Forget what the other side has received; see `connect`."""
+        """Drop the buffered messages that the other side has acknowledged; see `connect`."""
         if not self._acknowledged <= received <= self._acknowledged + len(self._kept):
-            raise MalformedMessage(f"an acknowledgement of {received} messages, which can't be right")
+            raise MalformedMessage(f"an acknowledgement of {received} messages, which is out of range")
         for _ in range(received - self._acknowledged):
             self._kept.popleft()
         self._acknowledged = received
@@ -59,14 +59,14 @@ class Session:
         return not self._kept
 
     def count(self, size: int, last: bool = False) -> None:
-        """Count a received message of so many bytes, and acknowledge it with others, or at once if it is the last."""
+        """Count a received message of `size` bytes; acknowledgements are batched, or sent at once if `last` is set."""
         self.received += 1
         self._new, self._new_bytes = self._new + 1, self._new_bytes + size
         if last or self._new >= _MESSAGES or self._new_bytes >= _BYTES:
             self.confirm()
 
     def confirm(self) -> None:
-        """Acknowledge what has arrived, perhaps again: this also shows that this side still runs."""
+        """Send the number of messages received so far; a repeated acknowledgement also serves as a heartbeat."""
         if self._write is not None:
             self._new, self._new_bytes = 0, 0
             self._write(frame(Acknowledgement(received=self.received)))

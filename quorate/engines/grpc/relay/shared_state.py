@@ -1,4 +1,4 @@
-"""The state that all ranks share, when a run is resumed: rank 0 has it on its disk, and sends it to the others."""
+"""Broadcasts the ranks' shared state when a run is resumed; only rank 0 has it on disk."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _MOST_BYTES = 1 << 36  # that a rank accepts
 
 
 async def from_rank_0(node: Node, shared: Tree) -> Tree:
-    """Return rank 0's shared state on all ranks.
+    """Broadcast rank 0's shared state, and return it on all ranks.
 
     Args:
-        shared: on rank 0, the state; elsewhere it is not used.
+        shared: the state to broadcast on rank 0; ignored on other ranks.
 
     Raises:
         RunError: if rank 0 sends something else.

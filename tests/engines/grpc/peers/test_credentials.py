@@ -15,7 +15,7 @@ def test_a_port_is_of_the_client_that_has_signed_it():
 
 def test_a_port_of_a_stranger_or_with_anothers_signature_is_refused():
     stranger = port_identity(client(3, x509.authority("theirs", 30))).credentials
-    with pytest.raises(DataError, match="not of this federation"):
+    with pytest.raises(DataError, match="not issued by this federation"):
         require_client(stranger, AUTHORITY.certificate)
     own, other = port_identity(client(3)).credentials, port_identity(client(4)).credentials
     with pytest.raises(DataError, match="signature is not valid"):

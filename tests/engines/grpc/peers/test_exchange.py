@@ -65,7 +65,7 @@ def test_wrong_chunks_are_never_used_and_the_server_learns_who_sends_them(tmp_pa
             assert it.servers[0].status().bytes_from_peers == 0
             return parameters, it.log
 
-    monkeypatch.setattr(ports, "_read", lambda location, sha256: b"x" * location.count)
+    monkeypatch.setattr(ports, "_read_verified_chunk", lambda location, sha256: b"x" * location.count)
     parameters, log = run(lambda: result(tmp_path / "lying", "true"))
     assert any("has received a chunk from client" in line for line in log)
     assert run(lambda: result(tmp_path / "without", "false"))[0] == parameters

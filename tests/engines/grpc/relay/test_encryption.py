@@ -48,7 +48,7 @@ def test_a_changed_or_repeated_message_is_refused(clients, change):
     a, b, _ = agreed(clients)
     first, second = a[1].encrypt(b"one", b"1"), a[1].encrypt(b"two", b"2")
     if change == "returned":
-        with pytest.raises(DataError, match="it was changed, repeated or left out on its way"):
+        with pytest.raises(DataError, match="it was modified, repeated or dropped in transit"):
             a[1].decrypt(first, b"1")
         return
     if change != "left out":
@@ -59,7 +59,7 @@ def test_a_changed_or_repeated_message_is_refused(clients, change):
             assert b[0].decrypt(*given) == b"one"
     else:
         given = second, b"2"
-    with pytest.raises(DataError, match="it was changed, repeated or left out on its way"):
+    with pytest.raises(DataError, match="it was modified, repeated or dropped in transit"):
         b[0].decrypt(*given)
 
 
@@ -76,8 +76,8 @@ def test_keys_that_the_server_has_exchanged_are_refused(clients, federation, tmp
     stranger = ClientIdentity.load(tmp_path / "other" / "invitations" / "b.json")
     genuine = KeyAgreement(clients[1], RUN).public
     forged = {
-        "its certificate is not of a client": KeyAgreement(impostor(clients, federation), RUN).public,
-        "its certificate is not of this federation": KeyAgreement(replace(stranger, number=1), RUN).public,
+        "its certificate is not a client certificate": KeyAgreement(impostor(clients, federation), RUN).public,
+        "its certificate was not issued by this federation": KeyAgreement(replace(stranger, number=1), RUN).public,
         "its signature is not valid": genuine.model_copy(update={"key": "1" * 64}),
         "its signature is not": KeyAgreement(clients[1], "1" * 32).public,
         "its signature is": KeyAgreement(clients[2], RUN).public,

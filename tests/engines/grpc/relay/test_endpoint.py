@@ -66,11 +66,14 @@ async def test_memory_is_allocated_for_expected_shapes_only():
 async def test_messages_that_break_the_protocol_are_reported():
     flood = [(envelope(torch.zeros(1), tag=9), bytes(CHUNK))] * (WINDOW + 1)
     cases = {
-        "a part of no message": [(Part(src=1, dst=0), b"1234")],
-        "more than it had credit for": flood,
-        "more credit than it can give": [(Credit(src=1, dst=0, bytes=1), b"")],
-        "a message of another length than announced": [(envelope(torch.zeros(1)), b"12345")],
-        "a message within another one": [(envelope(torch.zeros(2)), b"1234"), (envelope(torch.zeros(2)), b"1234")],
+        "a message part without a preceding header": [(Part(src=1, dst=0), b"1234")],
+        "more data than it had credit for": flood,
+        "more flow-control credit than its window allows": [(Credit(src=1, dst=0, bytes=1), b"")],
+        "a message whose length differs from the announced one": [(envelope(torch.zeros(1)), b"12345")],
+        "a new message before the previous one was complete": [
+            (envelope(torch.zeros(2)), b"1234"),
+            (envelope(torch.zeros(2)), b"1234"),
+        ],
     }
     for problem, messages in cases.items():
         seen = []

@@ -36,9 +36,9 @@ def test_the_server_holds_no_more_than_a_sender_has_credit_for():
     fitting = WINDOW * CHUNK // cost(content)
     credit = (1, Credit(src=1, dst=0, bytes=cost(content)), b"")
     routed(*[part] * fitting, credit, part)
-    with pytest.raises(MalformedMessage, match="more than it had credit for"):
+    with pytest.raises(MalformedMessage, match="more data than it had credit for"):
         routed(*[part] * (fitting + 1))
-    with pytest.raises(MalformedMessage, match="more than it had credit for"):
+    with pytest.raises(MalformedMessage, match="more data than it had credit for"):
         routed(credit)
 
 
@@ -58,5 +58,5 @@ def test_a_long_header_is_refused():
 @pytest.mark.parametrize("tensors", [(("float31", (1,)),), (("float32", ((1 << 52), 1 << 52)),)])
 def test_impossible_tensors_are_refused(tensors):
     spec = Spec(name="message", ragged=False, tensors=tensors)
-    with pytest.raises(MalformedMessage, match="impossible tensors"):
+    with pytest.raises(MalformedMessage, match="declares invalid tensors"):
         routed((0, Envelope(src=0, dst=1, tag=1, tensors=spec), b""))
