@@ -31,14 +31,14 @@ _BINS, _LARGEST_LOG_ODDS = 1 << 18, 16.0  # of the histogram from which the AUC 
 
 
 class RunningMeasures:
-    """The log loss and the AUC of any number of rows, in fixed memory; log odds within about 0.0001 count as ties."""
+    """Accumulates log loss and AUC over any number of rows in fixed memory; log odds within about 0.0001 are ties."""
 
     def __init__(self) -> None:
         self.rows, self._loss = 0, 0.0
         self._counts = np.zeros((2, _BINS), np.int64)
 
     def add(self, log_odds: Tensor, y: Tensor | None) -> None:
-        """Count rows (n,), whose labels may be unknown."""
+        """Add a batch of log odds (n,) and their labels; `y` is None if the labels are unknown."""
         self.rows += len(log_odds)
         if y is not None:
             self._loss += log_loss(log_odds, y) * len(y)
@@ -46,7 +46,7 @@ class RunningMeasures:
             np.add.at(self._counts, (y.long().numpy(), bins.numpy()), 1)
 
     def compute(self) -> dict[str, float]:
-        """Return the measures: none without labels, and no AUC without both classes."""
+        """Return the metrics `log_loss` and `auc`; none without labels, and no AUC without both classes."""
         from sklearn.metrics import roc_auc_score
 
         labels, bins = self._counts.nonzero()
@@ -57,7 +57,7 @@ class RunningMeasures:
 
 
 class ClickModel:
-    """The trained table of a run of `streamed_clicks`; its training files are not needed.
+    """The trained parameter table of a `streamed_clicks` run, for prediction; its training files are not needed.
 
     Raises:
         QuorateError: If the run has not finished, or its parameters can't be read.
@@ -77,13 +77,13 @@ class ClickModel:
         try:
             self._table = Rows(**load_file(path))
         except (SafetensorError, OSError, TypeError) as error:
-            raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be cut short") from error
+            raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be truncated") from error
         ids, rows = self._table
         if ids.dim() != 1 or rows.shape != (len(ids), 1 + factors) or ids[-1:].tolist() != [2**self._bits]:
             raise DataError(f"`{path}` does not fit the task's table", "was the task changed since the run?")
 
     def read(self, path: Path) -> Iterator[Samples]:
-        """Return the blocks of a file with the features of the training data, and perhaps labels.
+        """Read a file with the training data's features, and optionally labels, as an iterator of blocks.
 
         Raises:
             DataError: If it can't be read, lacks a column or, when that is reached, has a row that is not valid.
@@ -114,7 +114,7 @@ class ClickModel:
             yield frame.write_csv(include_header=not measures.rows)
             measures.add(log_odds, None if y is None else torch.from_numpy(y))
         if not measures.rows:
-            raise DataError("there are no rows to predict from", "give a file with one row a line")
+            raise DataError("there are no rows to predict from", "give a file with one row per line")
 
 
 def write_predictions(path: Path, pieces: Iterable[str]) -> None:

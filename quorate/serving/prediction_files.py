@@ -26,9 +26,9 @@ from quorate.tasks.data.new_rows import NewRows, read_new_rows
 from quorate.tasks.readers import open_file
 
 TABLES = (".csv", ".xlsx")
-"""Endings of files to which the predictions of a table's rows can be written."""
+"""The file extensions to which the predictions for a table's rows can be written."""
 ARRAYS = (".npy", ".npz", ".safetensors")
-"""Endings of files that hold arrays."""
+"""The extensions of files that hold arrays."""
 _UNREADABLE = (OSError, ValueError, TypeError, EOFError, MemoryError, SafetensorError, zipfile.BadZipFile, zlib.error)
 Table = dict[str, Sequence[Any]]
 
@@ -57,7 +57,7 @@ def read(path: Path) -> tuple[Tensor, Tensor | None]:
 
 
 def read_for(task: Task, path: Path) -> NewRows:
-    """Return the inputs of a file for a task's model: arrays, see `read`, or a table with the columns of its data.
+    """Read a file as inputs for a task's model: arrays (see `read`), or a table with the columns of the task's data.
 
     Raises:
         DataError: if they can't be read.
@@ -68,10 +68,10 @@ def read_for(task: Task, path: Path) -> NewRows:
 
 
 def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Tensor] = ()) -> Table:
-    """Return the predictions of a table's rows by column, after their keys if they have any.
+    """Return the predictions for a table's rows as columns, preceded by the rows' keys if they have any.
 
     Args:
-        outputs: of the model, (n, ...) for some rows each.
+        outputs: the model's outputs, as batches of shape (n, ...).
     """
     found: Table = {}
     values = [each.reshape(-1).tolist() for each in predictions]
@@ -94,10 +94,10 @@ def to_csv(table: Table) -> str:
 
 
 def require_room(path: Path, rows: int, columns: int = 1) -> None:
-    """Refuse a workbook for more predictions than a sheet holds, best before they are computed.
+    """Raise if `path` is a workbook and the predictions exceed a sheet's size; best called before computing them.
 
     Raises:
-        DataError: with the limit, and the name of a file that has none.
+        DataError: if they do; it names the limit, and suggests a CSV file.
     """
     if path.suffix == ".xlsx" and (rows >= limits.SHEET_ROWS or columns > limits.SHEET_COLUMNS):
         found = f"{rows:,} rows" if rows >= limits.SHEET_ROWS else f"{columns:,} columns"
@@ -109,7 +109,9 @@ def require_room(path: Path, rows: int, columns: int = 1) -> None:
 
 
 def _to_workbook(path: Path, table: Table) -> bytes:
-    """Return a table as a workbook, in which texts stay texts; so do `nan` and `inf`, which are no numbers there."""
+    """Return a table as .xlsx bytes; strings are never turned into formulas, and `nan` and `inf` are written as
+    text.
+    """
     import xlsxwriter
 
     require_room(path, max(map(len, table.values()), default=0), len(table))
@@ -138,6 +140,7 @@ def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
 
 
 def _arrays(path: Path) -> dict[str, Tensor]:
+    """Load the tensors of an .npy, .npz or .safetensors file by name, within the memory limits."""
     if path.suffix not in ARRAYS:
         raise DataError(f"`{path}` is not a file of inputs", "write inputs with numpy.save, as .npy")
     size = path.stat().st_size
@@ -188,10 +191,10 @@ def _write(path: Path, content: bytes) -> None:
 
 
 def require_npz(path: Path) -> None:
-    """Refuse another kind of file for predictions, best before they are computed.
+    """Raise unless `path` is an .npz file; best called before computing the predictions.
 
     Raises:
-        DataError: with the name to use.
+        DataError: if it is not; it suggests a file name.
     """
     if path.suffix != ".npz":
         raise DataError(

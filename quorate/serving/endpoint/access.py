@@ -1,4 +1,4 @@
-"""Who may use an HTTP endpoint: programs with its API key, and the web pages that are allowed by CORS.
+"""Access control for an HTTP endpoint: an API key for programs, and CORS for allowed web pages.
 
 Sources: RFC 6750, section 2.1 (bearer tokens); WHATWG, "Fetch", section "CORS protocol".
 """
@@ -41,7 +41,7 @@ def read_key(file: Path | None) -> str | None:
     if key is not None and not re.fullmatch(f"[!-~]{{1,{_LONGEST_KEY}}}", key := key.strip()):
         raise RecipeError(
             f"{source} must hold one key of 1 to {_LONGEST_KEY} ASCII characters without blanks",
-            "openssl rand -hex 32 makes one",
+            "generate one with openssl rand -hex 32",
         )
     return key
 
@@ -62,7 +62,7 @@ class Access:
         self.origins = frozenset(map(_parse_origin, origins))
 
     def has_key(self, headers: Message) -> bool:
-        """Return whether a request has the key, or needs none; the time does not depend on how much of it is right."""
+        """Return whether a request has the right API key, or needs none; the comparison takes constant time."""
         scheme, _, key = str(headers.get("Authorization", "")).strip().partition(" ")
         is_right = hmac.compare_digest(_hash(key.strip()), self._digest)
         return not self.needs_key or (is_right and scheme.lower() == "bearer")
@@ -106,4 +106,4 @@ def _parse_origin(text: str) -> str:
 
 
 OPEN = Access()
-"""No key, and no other web pages."""
+"""The default access settings: no API key, and no cross-origin web pages."""

@@ -1,4 +1,4 @@
-"""Where a tier stops, and the codec of what it sends on: chosen by hand, or by the run's `placement.json`."""
+"""Where a tier splits the model, and the codec for its activations: set by hand, or by the run's `placement.json`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from quorate.training.inference_units import InferenceUnits
 
 
 class Cut(NamedTuple):
-    """What a tier gives the next one.
+    """The point at which a tier hands the computation over to the next tier.
 
     Args:
         first: number of the first unit of the next tier; the number of units if there is nothing left to do.
-        codec: of the activations; None: they are sent as they are.
+        codec: name of the codec for the activations; None sends them uncompressed.
         exits: early exits on this tier.
     """
 
@@ -26,11 +26,11 @@ class Cut(NamedTuple):
 
 
 def cut_of(run: Path, units: InferenceUnits, tier: str, unit: str | None = None, codec: str | None = None) -> Cut:
-    """Return where a tier stops.
+    """Return the `Cut` at which a tier hands over: at the given unit, or as the run's placement says.
 
     Args:
-        unit: the first one of the next tier; None: by the run's placement.
-        codec: instead of the placement's.
+        unit: name of the next tier's first unit; None uses the run's placement.
+        codec: a codec that overrides the placement's.
 
     Raises:
         QuorateError: if there is no such unit, or no placement of this model.
@@ -45,9 +45,9 @@ def cut_of(run: Path, units: InferenceUnits, tier: str, unit: str | None = None,
     placed = plan.read(run)
     names = [each.name for each in placed.tiers]
     if placed.units != units.names:
-        raise DataError(f"`{run / plan.FILE}` has other units than the model", "make it again: quorate place")
+        raise DataError(f"`{run / plan.FILE}` lists different units than the model has", "make it again: quorate place")
     if tier not in names:
-        raise DataError(f"`{run / plan.FILE}` has no tier `{tier}`, but {', '.join(names)}", "--cut UNIT")
+        raise DataError(f"`{run / plan.FILE}` has no tier `{tier}`; its tiers are {', '.join(names)}", "--cut UNIT")
     number = names.index(tier)
     begin, end = (sum(len(each.units) for each in placed.tiers[:stop]) for stop in (number, number + 1))
     found = [(units.index(each.after), each) for each in placed.exits]

@@ -25,7 +25,7 @@ from quorate.serving.endpoint.service import Overdue, Prediction, Service
 from quorate.serving.tiers.batching import Busy
 
 MAX_BODY = 1 << 24
-"""Bytes of a request, at most, and of the array in it."""
+"""The maximum size in bytes of a request body, and of the array in it."""
 _CONNECTIONS = 512
 _IDLE = 30.0  # seconds after which a silent connection is closed
 _BUSY = (
@@ -35,10 +35,10 @@ _BUSY = (
 
 
 class Endpoint(NamedTuple):
-    """What the endpoint answers.
+    """The objects that answer an endpoint's routes.
 
     Args:
-        service: None: it only reports the state of a tier.
+        service: the service that answers /predict; None if the endpoint only reports the state of a tier.
         health: returns the answer to /health.
         metrics: returns the answer to /metrics.
     """
@@ -58,7 +58,7 @@ class Handler(RequestHandler):
     """Answers the requests of a connection."""
 
     routes: ClassVar[Mapping[str, str]] = {"/predict": "POST", "/health": "GET", "/metrics": "GET"}
-    """The method of each path."""
+    """The HTTP method that each path accepts."""
     busy: ClassVar[Mapping[str, Any]] = {"error": "there are too many connections"}
     """The reply to a connection beyond the limit."""
     server: _Server
@@ -91,15 +91,15 @@ class Handler(RequestHandler):
         return own | ({"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {})
 
     def find_method(self, path: str) -> str | None:
-        """Return the method of a path; None if there is no such path."""
+        """Return the HTTP method that a path accepts; None if there is no such path."""
         return self.routes.get(path)
 
     def takes_options(self) -> bool:
-        """Return whether OPTIONS is answered."""
+        """Return whether OPTIONS requests (CORS preflights) are answered."""
         return bool(self.server.access.origins)
 
     def methods(self, path: str) -> Sequence[str]:
-        """Return the methods of a path."""
+        """Return all HTTP methods that are allowed for a path."""
         method = self.find_method(path)
         return [*([method] if method else super().methods(path)), *(["OPTIONS"] if self.takes_options() else [])]
 
@@ -116,7 +116,7 @@ class Handler(RequestHandler):
             self.respond(path, body)
 
     def respond(self, path: str, body: bytes) -> None:
-        """Answer a request for one of the paths."""
+        """Answer a request for a known path; /health also reports failed background tasks."""
         result, status = self._result(path, body), HTTPStatus.OK
         if path == "/health":
             if problem := background.failures():
@@ -126,6 +126,7 @@ class Handler(RequestHandler):
         self.answer(status, result)
 
     def _result(self, path: str, body: bytes) -> Mapping[str, Any]:
+        """Return the JSON content of the response to /health, /metrics or /predict."""
         endpoint = self.server.endpoint
         if path == "/health":
             return endpoint.health()
@@ -139,19 +140,19 @@ class Handler(RequestHandler):
         return described(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
 
     def refuse(self, refused: Refused) -> None:
-        """Say why a request is refused, and close the connection."""
+        """Send a JSON error response for a refused request, and close the connection."""
         self.close_connection = True
         content = {"error": refused.problem} | ({} if refused.hint is None else {"hint": refused.hint})
         self.answer(refused.status, content)
 
     def answer(self, status: HTTPStatus, content: Mapping[str, Any]) -> None:
-        """Send a reply."""
+        """Send a JSON response with the given status."""
         headers = {"Retry-After": "1"} if status == HTTPStatus.SERVICE_UNAVAILABLE else {}
         self.send(status, "application/json", to_json(content).encode() + b"\n", headers)
 
 
 def described(answer: Prediction) -> dict[str, Any]:
-    """Return an answer as JSON holds it; numbers of float32 keep their bits."""
+    """Convert a `Prediction` to JSON values; float32 values are preserved exactly."""
     return {
         "prediction": answer.prediction.tolist(),
         "output": answer.output.tolist(),
@@ -168,16 +169,16 @@ def listening(
     allowed_hosts: Sequence[str] = (),
     access: Access = OPEN,
 ) -> Iterator[str]:
-    """Answer requests while the context lasts, and yield the URL.
+    """Serve HTTP requests in the background while the context lasts, and yield the URL.
 
     Args:
         address: HOST:PORT; port 0 takes a free one.
-        handler: of requests.
+        handler: the request handler class.
         allowed_hosts: Further names under which the endpoint is reached, as NAME or NAME:PORT.
         access: The API key, and the web pages that may send requests.
 
     Raises:
-        QuorateError: if that is not possible.
+        QuorateError: if the address is invalid, or the server can't listen at it.
     """
     host, port = parse_address(address, min_port=0)
     named, busy = parse_names(allowed_hosts), to_json(handler.busy).encode()

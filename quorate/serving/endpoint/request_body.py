@@ -23,11 +23,11 @@ _HEADER = 10_000  # bytes of the description of an array in .npy, at most
 
 
 def read(body: bytes, most: int, floating: bool) -> Tensor:
-    """Return the inputs (n, ...) that a request holds.
+    """Parse and validate the input tensor (n, ...) in a request body.
 
     Args:
-        most: bytes of a compressed file's array, at most.
-        floating: the model takes floating point, so that `1` in JSON is 1.0.
+        most: maximum size in bytes of the array in a compressed file.
+        floating: whether the model takes floating-point inputs, so that `1` in JSON becomes 1.0.
 
     Raises:
         DataError: if it has no valid inputs.
@@ -63,6 +63,7 @@ def find_rows(body: bytes) -> Any:
 
 
 def _inputs(body: bytes, most: int, floating: bool) -> Tensor:
+    """Detect a body's format (.npz, .npy, safetensors or JSON), and parse its input tensor."""
     if body.startswith(b"PK"):
         return _in_npz(body, most)
     if body.startswith(b"\x93NUMPY"):
@@ -75,8 +76,9 @@ def _inputs(body: bytes, most: int, floating: bool) -> Tensor:
 
 
 def _x(held: Any) -> Any:
+    """Return the entry `x` of a mapping; raise ValueError if it is missing."""
     if "x" not in held:
-        raise ValueError(f"there is no `x`, but {', '.join(sorted(held)[:8])[:100] or 'nothing'}")
+        raise ValueError(f"there is no `x`; found {', '.join(sorted(held)[:8])[:100] or 'nothing'}")
     return held["x"]
 
 
@@ -84,15 +86,17 @@ def _in_json(body: bytes) -> Tensor:
     held = json.loads(body, parse_constant=_refuse_constant)
     x = _x(held) if isinstance(held, dict) else held
     if not isinstance(x, list):
-        raise ValueError("`x` is no list of numbers")
+        raise ValueError("`x` is not a list of numbers")
     return torch.tensor(x)
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no number of JSON")
+    """Raise for NaN or Infinity in JSON; for use as `parse_constant` of `json.loads`."""
+    raise ValueError(f"{name} is not a valid JSON number")
 
 
 def _in_npz(body: bytes, most: int) -> Tensor:
+    """Return the array `x` of an .npz archive as a tensor; raise if it is larger than `most` bytes."""
     with zipfile.ZipFile(io.BytesIO(body)) as archive:
         names = {info.filename.removesuffix(".npy"): info for info in archive.infolist()}
         entry = _x(names)
@@ -110,10 +114,10 @@ def _in_npy(content: bytes) -> Tensor:
     read_header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
     shape, by_column, dtype = read_header(file, max_header_size=_HEADER)
     if dtype.hasobject or dtype.kind not in "biuf":
-        raise ValueError(f"an array of {dtype} holds no numbers")
+        raise ValueError(f"an array of {dtype} is not numeric")
     count = int(np.prod(shape, dtype=object))
     if count * dtype.itemsize != len(content) - file.tell():
-        raise ValueError(f"{len(content) - file.tell()} bytes are no array of shape {shape} and {dtype}")
+        raise ValueError(f"{len(content) - file.tell()} bytes do not match an array of shape {shape} and {dtype}")
     flat = np.frombuffer(content, dtype, count, file.tell())
     array = flat.reshape(shape, order="F" if by_column else "C")
     return torch.from_numpy(np.ascontiguousarray(array).astype(dtype.newbyteorder("="), copy=True).reshape(shape))

@@ -32,12 +32,12 @@ _UNDER_WAY = 4  # batches that a tier computes at a time, as it waits for the ne
 
 
 class NextSettings(NamedTuple):
-    """How a tier reaches the next one, and what it gives it.
+    """Settings for how a tier connects to the next tier, and which part of the model it hands over.
 
     Args:
         invitation: the bundle of `quorate federation invite`.
         cut: the first unit of the next tier; None: by the run's placement.
-        codec: of the activations; None: by the placement, or none.
+        codec: codec for the activations; None uses the placement's, if it has one.
         timeout: seconds after which this tier computes the rest itself.
         fastest: use the next tier only while that is faster than this one alone.
     """
@@ -53,13 +53,13 @@ class Running(NamedTuple):
     """A model that is being served.
 
     Args:
-        service: None for a tier that takes requests from other tiers only.
+        service: the prediction service; None for a tier that takes requests from other tiers only.
         address: where it listens for other tiers; None if it does not.
         model: SHA-256 of the parameters.
-        link: to the next tier.
-        handler: of HTTP requests.
+        link: the connection to the next tier, if there is one.
+        handler: the handler class for HTTP requests.
         machines: returns the state of other machines that compute a part.
-        wait: works until the end; None: other threads do.
+        wait: runs the serving loop until the end; None if other threads do the work.
     """
 
     role: str
@@ -76,7 +76,7 @@ class Running(NamedTuple):
 
     @property
     def statistics(self) -> ServingStatistics:
-        """What was answered since the start."""
+        """The statistics of the requests that were answered since the start."""
         return self.latencies.statistics()
 
     @property
@@ -99,6 +99,7 @@ class Running(NamedTuple):
 
 
 def _digest(final: Final) -> str:
+    """Return the SHA-256 of the model's `state_dict` values."""
     return run_folder.sha256(*final.module.state_dict().values())
 
 
@@ -155,7 +156,7 @@ def _seed(final: Final) -> int:
 def device(
     run: Path, data: Path | None, following: NextSettings, settings: BatchSettings, log: Log = lambda text: None
 ) -> Iterator[Running]:
-    """Serve a model whose last units the next tier computes.
+    """Serve a model as the device tier, which computes the first units and sends the rest to the next tier.
 
     Raises:
         QuorateError: if the model can't be loaded or cut, or the next tier refuses this one.
@@ -180,7 +181,7 @@ def tier_for_others(
     following: NextSettings | None = None,
     log: Log = lambda text: None,
 ) -> Iterator[Running]:
-    """Compute units for the tiers before this one, which are clients of a federation.
+    """Serve as an edge or cloud tier, which computes units for earlier tiers that connect as federation clients.
 
     Args:
         role: "edge" or "cloud".

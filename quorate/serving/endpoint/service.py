@@ -1,4 +1,4 @@
-"""Predictions for many callers at once: checked, joined to batches, and measured."""
+"""Serves predictions to many callers at once: validates inputs, batches requests, and records latencies."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class Overdue(RunError):
 
 
 class Prediction(NamedTuple):
-    """An answer.
+    """The answer to a prediction request.
 
     Args:
-        output: the model's, (n, ...).
-        prediction: the most likely classes (n,), or the output if the targets are no classes.
+        output: the model's output, (n, ...).
+        prediction: the most likely classes (n,), or the output if the targets are not classes.
         place: the tier that computed it; several, joined by " + ", if the samples differ.
-        seconds: since the request.
+        seconds: time since the request arrived.
     """
 
     output: Tensor
@@ -43,7 +43,7 @@ class Prediction(NamedTuple):
 
 
 def _require_encoded(x: Tensor, read_rows: object) -> None:
-    """Refuse inputs that the task `table` can't have made, such as the values of its columns."""
+    """Raise if inputs are outside the range of the task `table`'s encoding, as raw column values would be."""
     from quorate.serving.endpoint.table_rows import EXAMPLE
     from quorate.tasks.columns.encoding import LIMIT
     from quorate.tasks.tabular.prediction import TableReader
@@ -58,7 +58,7 @@ def _require_encoded(x: Tensor, read_rows: object) -> None:
 
 
 class Service:
-    """Answers requests; threads may share it.
+    """Answers prediction requests in batches; it is thread-safe.
 
     Args:
         compute: returns the model's output for inputs (n, ...).
@@ -79,14 +79,14 @@ class Service:
         self._batcher = Batcher(self._computed, settings)
 
     def waiting(self) -> int:
-        """Return the number of requests that wait."""
+        """Return the number of queued requests."""
         return self._batcher.waiting()
 
     def predict(self, x: Tensor) -> Prediction:
-        """Return the answer for inputs (n, ...) like the task's.
+        """Return the prediction for inputs (n, ...) of the same form as the task's.
 
         Raises:
-            DataError: if the inputs are not like these.
+            DataError: if the inputs don't match the task's.
             Busy: if too many requests are waiting.
             Overdue: if it takes more than a minute.
         """
@@ -112,9 +112,10 @@ class Service:
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
 
     def predict_rows(self, rows: Any) -> tuple[Prediction, dict[str, Any]]:
-        """Return the answer for rows with values by column name, and further entries of the reply.
+        """Return the prediction for table rows with values by column name, and extra entries for the reply.
 
-        These are `label` for classes, `event_probability` and `decision` for two of them, and `notes` if there are any.
+        The extra entries are `label` for classification, `event_probability` and `decision` for two classes, and
+        `notes` if there are any.
 
         Raises:
             QuorateError: as `predict`; or if the task reads no tables, or the rows don't fit its columns.
@@ -133,6 +134,7 @@ class Service:
         return answer, {**labels, **found.decide(answer.output), **({"notes": found.notes} if found.notes else {})}
 
     def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
+        """Run the model once on the concatenated inputs of several requests, and split the result by request."""
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])
         found, start = list[Answer](), 0
         for x in inputs:
@@ -142,5 +144,5 @@ class Service:
         return found
 
     def close(self) -> None:
-        """Answer what is waiting, and end."""
+        """Answer the queued requests, and shut down."""
         self._batcher.close()

@@ -1,4 +1,4 @@
-"""What `quorate serve` starts, by the run's task and the role of this machine."""
+"""Chooses what `quorate serve` starts, by the run's task and this machine's role."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from quorate.serving.tiers.batching import BatchSettings
 
 @dataclass(frozen=True)
 class Asked:
-    """How a model is to be served.
+    """The options with which a model is to be served.
 
     Args:
         run: the run's folder.
         data: the folder of data sets, if it has moved.
         role: "device", "edge" or "cloud", "leader" or "worker"; None: this machine has the whole model.
-        client: of a personal model; None: the global model.
+        client: number of the client whose personal model is served; None for the global model.
         identity: the folder of `quorate federation init`.
         listen: HOST:PORT for other machines; None: the federation's port, on all networks.
         following: how the next tier is reached; None: there is none.
         invitation: the bundle of `quorate federation invite`.
-        timeout: seconds after which another machine computes what one has not answered.
+        timeout: seconds after which an unanswered computation is moved to another machine.
         log: receives lines about other machines.
         device: The device that computes, such as "cpu" or "cuda:0".
     """
@@ -46,10 +46,10 @@ class Asked:
 
 
 def running(asked: Asked) -> AbstractContextManager[Running]:
-    """Return the model as it is served while a context lasts.
+    """Return a context manager that serves a run's model in the requested role, and yields its `Running` state.
 
     Raises:
-        QuorateError: if that is not possible.
+        QuorateError: if the model can't be served in this way.
     """
     own = tasks.of_run(asked.run)
     if own is not None:

@@ -18,13 +18,13 @@ _KEY = "row of the request"  # a first column of numbers, so that no row looks b
 
 
 def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows]) -> NewRows:
-    """Return the inputs of a model for the `rows` of a request.
+    """Encode the `rows` of a request as model inputs.
 
     Args:
         read_rows: The task's function that reads a file of new rows.
 
     Raises:
-        DataError: If they are no list of objects with the same keys, lack a column, or have a value that doesn't fit.
+        DataError: If they are not a list of objects with the same keys, lack a column, or have an invalid value.
     """
     if not (isinstance(rows, list) and rows and all(isinstance(each, dict) for each in rows)):
         raise DataError("`rows` must be a list of at least one object", EXAMPLE)
@@ -48,6 +48,7 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows]) -> NewRows:
 
 
 def _build_column(name: str, values: list[Any]) -> pl.Series:
+    """Build a polars column from JSON values, inferring its type; raise if the values have mixed types."""
     types = set(map(type, values)) - {type(None)}
     for allowed, dtype in (({str}, pl.String), ({bool}, pl.Boolean), ({int}, pl.Int64), ({int, float}, pl.Float64)):
         if types <= allowed:

@@ -1,1 +1,1 @@
-"""Texts of a language model for many callers at once, on one machine or several that divide its blocks."""
+"""Text generation for many callers at once, on one machine or on several that divide the model's blocks."""

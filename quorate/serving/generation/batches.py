@@ -1,4 +1,4 @@
-"""Continuous batching: all texts that are under way share each step, and new ones join between two steps.
+"""Continuous batching: all texts in progress share each decoding step, and new ones join between two steps.
 
 Source: Yu et al., "Orca: a distributed serving system for transformer-based generative models", OSDI 2022, section 3.1
 (iteration-level scheduling).
@@ -31,10 +31,10 @@ class Stopping(RunError):
 
 
 class _Asked:
-    """A text that somebody waits for.
+    """A requested text, and the queue through which its tokens reach the reader.
 
     Attributes:
-        is_alone: Whether it shares no more steps, because one that it shared has failed.
+        is_alone: Whether the text is computed on its own from now on, because a batched step with it has failed.
     """
 
     def __init__(self, text: Continuation) -> None:
@@ -43,7 +43,7 @@ class _Asked:
 
 
 class TokenStream(Iterator[int]):
-    """The tokens of a text, which is written on only while somebody may read them.
+    """An iterator over the tokens of a text; generation stops when the stream is closed or garbage-collected.
 
     Attributes:
         text: The text, which has the scores of all tokens that were read.
@@ -75,10 +75,11 @@ class TokenStream(Iterator[int]):
 
 
 class Batches:
-    """Writes texts; threads may share it.
+    """Generates texts with continuous batching on a background thread; it is thread-safe.
 
     Args:
-        most: texts that share a step; 1: each is computed alone, so that its last bits don't depend on others.
+        most: maximum number of texts in one step; with 1, each is computed alone, so that its result is bit-identical
+            whatever else is running.
     """
 
     def __init__(self, model: LanguageModel, computer: Computer, most: int = 32) -> None:
@@ -90,10 +91,10 @@ class Batches:
     def tokens_after(
         self, prompt: Sequence[int], sampling: Sampling, check: Callable[[], None] = lambda: None
     ) -> TokenStream:
-        """Return the tokens that follow a prompt, up to the one that ends the text; they are computed from now on.
+        """Start generating from a prompt, and return the stream of its tokens, up to the one that ends the text.
 
         Args:
-            check: A function that is called again and again while the tokens are read; it may raise to end that.
+            check: A function that is called repeatedly while the tokens are read; it may raise to stop the reading.
 
         Raises:
             QuorateError: while they are read, if the model fails.
@@ -111,13 +112,14 @@ class Batches:
         return TokenStream(asked, check)
 
     def close(self) -> None:
-        """End what is under way."""
+        """Stop the generation thread; unfinished texts end with `Stopping`."""
         with self._changed:
             self._closed = True
             self._changed.notify()
         self._thread.join()
 
     def _work(self) -> None:
+        """Admit waiting texts and run decoding steps until the batcher is closed."""
         while True:
             with self._changed:
                 while not (self._waiting or self._under_way or self._closed):
@@ -138,7 +140,7 @@ class Batches:
             each.tokens.put(Stopping())
 
     def _steps(self) -> list[list[_Asked]]:
-        """Return the texts that share a step; prompts are computed alone, so that they don't depend on others."""
+        """Group the active texts into batches; prompts are computed alone, so that they don't depend on other texts."""
         alone = [[each] for each in self._under_way if len(each.text.new) > 1 or each.is_alone]
         others = [each for each in self._under_way if len(each.text.new) == 1 and not each.is_alone]
         return [*alone, *([others] if others else [])]
@@ -175,5 +177,6 @@ class Batches:
 
 
 def _fail(asked: _Asked, error: Exception) -> None:
+    """End a text, and pass the error to its reader."""
     asked.text.over = True
     asked.tokens.put(error if isinstance(error, QuorateError) else RunError(f"the model failed: {short(error)}"))

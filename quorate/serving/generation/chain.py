@@ -1,9 +1,9 @@
-"""A language model whose blocks several machines compute, one after the other, for one leader that has the texts.
+"""Runs a language model whose blocks are split over several machines in sequence, for one leader that holds the texts.
 
-Each stage of the model may be on several machines. All get the same hidden states in the same order, and so have equal
-keys and values; the answer of the first one counts, and if it is lost, the next one's. The leader keeps what each stage
-was given for texts that are not finished, from which a machine that comes back computes its keys and values again, with
-the same number of rows each time: then even the last bits are equal.
+Each stage of the model may be replicated on several machines. All replicas get the same hidden states in the same
+order, and so have equal key-value caches; the first replica's answer is used, and if it is lost, the next one's. The
+leader keeps each stage's inputs for unfinished texts. A machine that reconnects rebuilds its cache from them, with the
+same number of rows in each step, so that the results are bit-identical.
 
 Source: Budhiraja, Marzullo, Schneider and Toueg, "The primary-backup approach", in Mullender, "Distributed systems",
 1993; Schneider, "Implementing fault-tolerant services using the state machine approach", ACM Computing Surveys 1990.
@@ -28,10 +28,10 @@ _QUIET = 10.0  # seconds between two lines of the log about one stage
 
 
 class Step(NamedTuple):
-    """What a stage was given.
+    """The input of a stage in one decoding step.
 
     Args:
-        number: from 1.
+        number: the step's number, starting at 1.
         hidden: (rows, width).
     """
 
@@ -40,7 +40,7 @@ class Step(NamedTuple):
     hidden: Tensor
 
     def without(self, text: int) -> Step | None:
-        """Return the step if that text has ended; None if there is no other."""
+        """Return this step with a finished text's rows marked as unused; None if no other text is left in it."""
         rows = tuple(each._replace(text=0) if each.text == text else each for each in self.rows)
         return self._replace(rows=rows) if any(each.text for each in rows) else None
 
@@ -49,19 +49,19 @@ class Machine(Protocol):
     """A connected machine that has loaded its blocks."""
 
     def compute(self, stage: Stage, step: Step, answers: bool) -> None:
-        """Send a step; the answer goes to `Chain.answered`, if one is needed."""
+        """Send the machine a step to compute; if `answers` is set, its output goes to `Chain.record_answer`."""
 
     def forget(self, text: int) -> None:
-        """Send that a text has ended."""
+        """Tell the machine that a text has ended, so that it can free the text's cache."""
 
 
 class Stage:
-    """Consecutive blocks.
+    """A range of consecutive model blocks, the machines that hold them, and the steps kept for replay.
 
     Args:
-        begin: the first one.
-        end: the one after the last.
-        machines: names of those that have them, the first of which is to answer.
+        begin: index of the first block.
+        end: index after the last block.
+        machines: names of the machines that hold these blocks; the first is the primary.
     """
 
     def __init__(self, begin: int, end: int, machines: Sequence[str]) -> None:
@@ -71,17 +71,17 @@ class Stage:
         """The latest answer of each machine, and its step."""
 
     def add(self, rows: Sequence[Rows], hidden: Tensor) -> Step:
-        """Keep a further step."""
+        """Record a new step's input for replay, and return the step."""
         self.number += 1
         self.steps.append(Step(self.number, tuple(rows), hidden))
         return self.steps[-1]
 
     def forget(self, text: int) -> None:
-        """Drop what is needed for one text only."""
+        """Drop the recorded steps that are needed only for a finished text."""
         self.steps = [kept for each in self.steps if (kept := each.without(text)) is not None]
 
     def behind(self, machine: str) -> int:
-        """Return how many steps a machine has not computed."""
+        """Return how many of the recorded steps a machine has yet to compute."""
         return min(self.number - self.done(machine), len(self.steps))
 
     def done(self, machine: str) -> int:
@@ -90,13 +90,13 @@ class Stage:
 
 
 class Chain:
-    """Computes logits by way of all stages.
+    """Computes logits by passing hidden states through all stages, on this machine and on others.
 
     Args:
-        model: with embedding, output layer, and the leader's own blocks.
-        name: the leader's.
-        stages: in the order of the model.
-        patience: seconds after which another machine's answer counts, too.
+        model: the leader's part of the model: the embedding, the output layer, and its own blocks.
+        name: the leader's name.
+        stages: the stages, in the order of the model's blocks.
+        patience: seconds after which a spare machine's answer is accepted too.
         log: receives lines about machines that come and go.
     """
 
@@ -115,7 +115,7 @@ class Chain:
         self._told, self._closed = 0.0, False
 
     def close(self) -> None:
-        """End what waits for other machines."""
+        """Abort the computations that are waiting for other machines."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -123,7 +123,7 @@ class Chain:
     # Machines
 
     def joined(self, name: str, machine: Machine) -> None:
-        """Take a machine that has loaded its blocks, and let it compute what it has missed."""
+        """Register a machine that has loaded its blocks, and replay to it the steps that it has missed."""
         with self._changed:
             self._machines[name] = machine
             for stage in self.stages:
@@ -135,7 +135,7 @@ class Chain:
         self._log(f"{name} has joined")
 
     def left(self, name: str, machine: Machine) -> None:
-        """Go on without a machine."""
+        """Remove a machine whose connection is lost, unless it has already reconnected."""
         with self._changed:
             if self._machines.get(name) is not machine:
                 return
@@ -144,7 +144,7 @@ class Chain:
         self._log(f"{name} is lost")
 
     def answered(self, name: str, begin: int, number: int, hidden: Tensor) -> None:
-        """Take an answer."""
+        """Store a machine's output for step `number` of the stage that starts at block `begin`, and wake up waiters."""
         with self._changed:
             for stage in self.stages:
                 if stage.begin == begin and name in stage.machines and number >= stage.done(name):
@@ -152,7 +152,7 @@ class Chain:
             self._changed.notify_all()
 
     def state(self) -> Mapping[str, Any]:
-        """Return who has which blocks, whether it is there, and how many steps of its texts it has yet to compute."""
+        """Return for each machine whether it is connected, how many steps it is behind, and which blocks it holds."""
         with self._changed:
             names = dict.fromkeys(name for stage in self.stages for name in stage.machines)
             return {
@@ -195,6 +195,7 @@ class Chain:
             own.forget(text)
 
     def _through(self, stage: Stage, hidden: Tensor, rows: Sequence[Rows]) -> Tensor:
+        """Pass hidden states through one stage, locally or on its machines, and wait for the output."""
         if stage.machines == (self.name,):
             return self._own[stage].compute(hidden, rows, stage.begin, stage.end)
         with self._changed:
@@ -213,13 +214,15 @@ class Chain:
                 behind = self._behind(stage)
                 if behind is None:
                     self._changed.wait(0.05)
-            if behind is not None:  # while others compute, it does so, too, for the case that they are lost
+            if behind is not None:  # compute locally meanwhile, in case the other machines are lost
                 self._catch_up(*behind)
             if time.monotonic() - began > self._patience:
                 self._tell_of_waiting(stage)
 
     def _answer(self, stage: Stage, number: int, late: bool) -> Tensor | None:
-        """Return what a stage returns, if it is there."""
+        """Return a stage's output for a step from its primary machine, or from any if `late`; None if it is not
+        there.
+        """
         there = [name for name in stage.machines if name == self.name or name in self._machines]
         ready = [name for name in there if stage.done(name) >= number - 1] or there
         for name in ready if late else ready[:1]:
@@ -228,10 +231,10 @@ class Chain:
         return None
 
     def _behind(self, wanted: Stage) -> tuple[Stage, Step] | None:
-        """Return the next step that this machine has to compute as a spare, or as the only one that is left.
+        """Return the next (stage, step) that the leader has yet to compute itself, as a spare or as the only one left.
 
         Args:
-            wanted: goes first.
+            wanted: the stage that has priority.
         """
         for stage in sorted(self._own, key=lambda each: each is not wanted):
             place = bisect_right(stage.steps, stage.done(self.name), key=lambda step: step.number)
@@ -240,6 +243,7 @@ class Chain:
         return None
 
     def _catch_up(self, stage: Stage, step: Step) -> None:
+        """Compute a recorded step of a stage on the leader, and store the output as its answer."""
         self.answered(
             self.name,
             stage.begin,
@@ -248,6 +252,7 @@ class Chain:
         )
 
     def _tell_of_waiting(self, stage: Stage) -> None:
+        """Log, at a limited rate, that none of a stage's machines is connected."""
         now = time.monotonic()
         if now - self._told > _QUIET and not any(name in (self.name, *self._machines) for name in stage.machines):
             self._told = now

@@ -1,4 +1,4 @@
-"""The port at which a leader takes the machines that compute blocks for it: gRPC over mutual TLS."""
+"""The port on which a leader accepts the machines that compute blocks for it: gRPC over mutual TLS."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _LOADING = 60.0  # seconds for which a machine may be silent while it loads its 
 
 
 class _Connection:
-    """A machine, as the chain sees it."""
+    """The connection to one machine, which implements `Machine` for the chain."""
 
     def __init__(self) -> None:
         self.outgoing, self.last_message, self.has_joined = SimpleQueue[bytes | None](), time.monotonic(), False
@@ -55,12 +55,12 @@ class _Connection:
 
 
 class LeaderPort:
-    """Takes machines for a chain.
+    """Accepts connections from worker machines, and attaches them to a `Chain`.
 
     Args:
-        blocks: that each machine loads, by the name in its invitation.
+        blocks: the blocks that each machine loads, by the name in its invitation.
         model: SHA-256 of the run's parameters.
-        width: of hidden states.
+        width: width of the hidden states.
         silence: seconds without a message after which a machine counts as lost.
     """
 
@@ -81,7 +81,7 @@ class LeaderPort:
         """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
 
         Raises:
-            RunError: if that is not possible.
+            RunError: if the server can't listen at the address.
         """
         methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._work)}
         options = channel_options()
@@ -91,7 +91,7 @@ class LeaderPort:
             yield port
 
     def _work(self, messages: Iterator[bytes], context: Any) -> Iterator[bytes]:
-        """Send a machine what it has to compute, until it is lost."""
+        """Serve one machine's stream: admit it, then yield the messages for it until the connection is lost."""
         name, blocks = self._welcomed(messages, context)
         connection = _Connection()
         connection.outgoing.put(frame(Hold(blocks=tuple(blocks))))
@@ -100,7 +100,7 @@ class LeaderPort:
         yield from iter(connection.outgoing.get, None)
 
     def _welcomed(self, messages: Iterator[bytes], context: Any) -> tuple[str, Sequence[int]]:
-        """Return the name and the blocks of a machine, or end the call."""
+        """Authenticate a machine and check its model; return its name and blocks, or abort the call."""
         certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
         try:
             name = self._identity.authenticate_client(certificate)[1]
@@ -111,14 +111,15 @@ class LeaderPort:
         assert isinstance(header, Hello)
         problem = None
         if header.model != self._model:
-            problem = "it has another model: copy the same run's folder to both machines"
+            problem = "it has a different model: copy the same run's folder to both machines"
         elif name not in self._blocks:
-            problem = f"the placement has no tier `{name}`, but {', '.join(self._blocks)}"
+            problem = f"the placement has no tier `{name}`; its tiers are {', '.join(self._blocks)}"
         if problem is not None:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem)
         return name, self._blocks[name]
 
     def _read(self, name: str, connection: _Connection, messages: Iterator[bytes]) -> None:
+        """Pass a machine's messages on to the chain, and remove the machine when its stream ends."""
         try:
             for data in messages:
                 connection.last_message = time.monotonic()
@@ -137,7 +138,7 @@ class LeaderPort:
             connection.outgoing.put(None)
 
     def _watch(self, connection: _Connection, context: Any) -> None:
-        """Say that the leader is there, and end the connection of a machine that is silent."""
+        """Send heartbeats to a machine, and cancel its connection if it stays silent for too long."""
         while context.is_active():
             time.sleep(ALIVE_EVERY)
             connection.outgoing.put(frame(Alive()))

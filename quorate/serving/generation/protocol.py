@@ -1,4 +1,4 @@
-"""Messages between the machines that divide a language model: one stream of gRPC for each, framed like a federation's.
+"""Messages between the machines that split a language model: one gRPC stream per machine, framed like a federation's.
 
 The leader has the texts. The others connect to it, load the blocks that it names, and compute them for the hidden
 states that it sends. Machines keep the keys and values of their blocks.
@@ -19,7 +19,7 @@ from quorate.network.frames import Count, Digest, MalformedMessage, MessageHeade
 
 SERVICE, METHOD = "quorate.Generation", "Work"
 ALIVE_EVERY = 0.2
-"""Seconds after which each side says that it is still there."""
+"""Seconds between two heartbeats, on both sides."""
 MOST_ROWS = 8193  # of a text in one step; a model with LongRoPE takes its original context and one more at once
 """Tokens in a message."""
 _MOST_BYTES = 1 << 30  # of a message
@@ -38,17 +38,17 @@ class Hello(MessageHeader):
 
 
 class Hold(MessageHeader):
-    """Which blocks a machine has to load; it answers by the same message."""
+    """The leader's instruction to load these blocks; the machine echoes the message when it has loaded them."""
 
     kind = "hold"
     blocks: Annotated[tuple[_Number, ...], Field(max_length=10_000)]
 
 
 class Compute(MessageHeader):
-    """Hidden states that some blocks take, followed by their bytes.
+    """A request to run blocks `begin` to `end` - 1 on the hidden states whose bytes follow.
 
     Args:
-        number: of the step; the answer has it, too.
+        number: the step's number, which the answer repeats.
         rows: text, start and number of tokens of each text; see `quorate.tasks.language.rows.Rows`.
         answers: whether an answer is needed.
     """
@@ -64,7 +64,7 @@ class Compute(MessageHeader):
 
 
 class Computed(MessageHeader):
-    """What the last of the blocks returns, followed by its bytes."""
+    """The answer to `Compute`, followed by the bytes of the last block's output."""
 
     kind = "computed"
     number: Count
@@ -72,20 +72,20 @@ class Computed(MessageHeader):
 
 
 class Forget(MessageHeader):
-    """A text that has ended."""
+    """Notice that a text has ended, so that its cached keys and values can be freed."""
 
     kind = "forget"
     text: Count
 
 
 class Alive(MessageHeader):
-    """Nothing has happened."""
+    """A heartbeat."""
 
     kind = "alive"
 
 
 def framed(header: MessageHeader, hidden: Tensor) -> bytes:
-    """Return a message with hidden states (rows, width)."""
+    """Serialize a header and hidden states (rows, width) as one message, in float32."""
     return frame(header, hidden.float().contiguous().numpy().tobytes())
 
 
@@ -101,7 +101,7 @@ def hidden_of(content: memoryview, rows: int, width: int) -> Tensor:
 
 
 def rows_of(sizes: Sequence[tuple[int, int, int]]) -> int:
-    """Return the number of rows of a message."""
+    """Return the total number of token rows in a message, given each text's (text, start, tokens)."""
     return sum(tokens for _, _, tokens in sizes)
 
 

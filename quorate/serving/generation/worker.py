@@ -1,4 +1,4 @@
-"""A machine that computes some blocks of a language model for a leader, to which it connects, again and again."""
+"""A machine that computes some blocks of a language model for a leader, and reconnects whenever it is cut off."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ class Worker:
     """Computes blocks for a leader.
 
     Args:
-        identity: from the leader's invitation.
+        identity: this machine's identity, from the leader's invitation.
         model: SHA-256 of the run's parameters.
         load: returns the model with some of its blocks.
-        log: receives a line when the connection is there, and when it breaks.
+        log: callback that receives a line when the connection is established, and when it breaks.
     """
 
     def __init__(
@@ -64,13 +64,13 @@ class Worker:
         self._call: Any = None
 
     def close(self) -> None:
-        """End `run`."""
+        """Make `run` return, and cancel the current connection."""
         self._stop.set()
         if self._call is not None:
             self._call.cancel()
 
     def run(self) -> None:
-        """Compute until `close`.
+        """Connect to the leader and compute its requests, reconnecting as needed, until `close` is called.
 
         Raises:
             RunError: if the leader rejects this machine.
@@ -91,7 +91,7 @@ class Worker:
             self._stop.wait(_AGAIN)
 
     def _serve(self, address: str) -> None:
-        """Compute as long as the connection lasts."""
+        """Connect to the leader at one address, and compute its requests while the connection lasts."""
         outgoing, ended = SimpleQueue[bytes | None](), threading.Event()
         outgoing.put(frame(Hello(model=self._digest)))
         with open_channel(self._identity, address, channel_options(), blocking=True) as channel:
@@ -105,13 +105,14 @@ class Worker:
                 beating.join()
 
     def _beat(self, outgoing: SimpleQueue[bytes | None], ended: threading.Event, call: Any) -> None:
-        """Say that this machine is there, and end the connection if the leader is silent."""
+        """Send heartbeats to the leader, and cancel the connection if it stays silent for too long."""
         while not ended.wait(ALIVE_EVERY):
             outgoing.put(frame(Alive()))
             if self._last_message and time.monotonic() - self._last_message > _SILENT:
                 call.cancel()
 
     def _compute(self, messages: Iterator[bytes], outgoing: SimpleQueue[bytes | None], address: str) -> None:
+        """Handle the leader's messages: load blocks, compute steps, and free the caches of finished texts."""
         texts = dict[int, OneMachine]()  # by the first block: a machine may have several parts of the model
         for data in messages:
             self._last_message = time.monotonic()
@@ -125,7 +126,10 @@ class Worker:
                     each.forget(header.text)
             elif isinstance(header, Compute):
                 if self._model is None or not self._held.issuperset(range(header.begin, header.end)):
-                    raise RunError(f"the leader asks for blocks {header.begin} to {header.end - 1}, not held here")
+                    raise RunError(
+                        f"the leader asks for blocks {header.begin} to {header.end - 1}, which this machine has not"
+                        " loaded"
+                    )
                 x = hidden_of(content, rows_of(header.rows), self._model.width)
                 own = texts.setdefault(header.begin, OneMachine(self._model))
                 found = own.compute(x, [Rows(*each) for each in header.rows], header.begin, header.end)
@@ -133,7 +137,7 @@ class Worker:
                     outgoing.put(framed(Computed(number=header.number, begin=header.begin), found))
 
     def _hold(self, blocks: frozenset[int]) -> None:
-        """Load blocks, unless they are loaded."""
+        """Load the given blocks of the model, unless exactly these are loaded already."""
         if self._model is None or blocks != self._held:
             self._model = None  # frees its memory first
             self._model, self._held = self._load(Held(blocks, ends=False)), blocks

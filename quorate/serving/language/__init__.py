@@ -1,1 +1,1 @@
-"""Language models of runs: texts and answers for other programs, on one machine or divided among several."""
+"""Serves a run's language model for text completion and chat, on one machine or split among several."""

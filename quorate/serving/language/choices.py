@@ -1,4 +1,4 @@
-"""The prompts of a request, and the choices of its reply in the forms of OpenAI's API: of texts, and of chats."""
+"""Parses a request's prompts, and builds its reply's choices in OpenAI's formats for completions and for chats."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ class Prompt(NamedTuple):
 
 
 def _require_fit(model: LanguageModel, prompt: Prompt, field: str) -> Prompt:
+    """Return the prompt if it fits the model's context length; otherwise raise a `context_length_exceeded` error."""
     if len(prompt.tokens) > model.context:
         problem = f"This model's maximum context length is {model.context} tokens"  # programs look for these words
         raise invalid(
@@ -44,7 +45,7 @@ def _require_fit(model: LanguageModel, prompt: Prompt, field: str) -> Prompt:
 
 
 def _name_token(content: bytes) -> str:
-    """Return the text of a token; of a part of a character, its bytes in OpenAI's notation."""
+    """Return a token's text; if it is only part of a character, its bytes in OpenAI's `bytes:` notation."""
     try:
         return content.decode()
     except UnicodeDecodeError:
@@ -52,7 +53,7 @@ def _name_token(content: bytes) -> str:
 
 
 def _group(pieces: Iterable[Written], is_whole: bool) -> Iterator[Written]:
-    """Yield the pieces that have text or end it; or one piece with the whole text."""
+    """Yield the pieces that contain text or finish it; if `is_whole`, a single piece with the whole text."""
     text = list[str]()
     for piece in pieces:
         text.append(piece.text)
@@ -65,7 +66,7 @@ class TextChoices:
     """The choices of a request to /v1/completions.
 
     Attributes:
-        notes: Sentences on what is not done as the request says.
+        notes: Sentences that tell the client which parts of the request are not honoured.
 
     Raises:
         Refused: if the request is not valid.
@@ -89,13 +90,13 @@ class TextChoices:
         raise invalid(f"`prompt` must be a text, tokens from 0 to {tokens.size - 1}, or a list of either", "prompt")
 
     def make_sampling(self, number: int) -> Sampling:
-        """Return how a choice of each prompt is written."""
+        """Return the sampling settings for choice `number` of each prompt."""
         logprobs = self.request.logprobs
         sampling = self.request.make_sampling(number, _TEXT)
         return replace(sampling, logprobs=logprobs, scores_prompt=self.request.echo and logprobs is not None)
 
     def write(self, prompt: Prompt, sampling: Sampling, stream: TokenStream) -> Iterator[Json]:
-        """Yield a choice without its index: whole, or in parts if a stream is requested."""
+        """Yield a generated choice as JSON without its index: whole, or in parts if streaming is requested."""
         tokens = self._model.tokens
         given = tokens.spell(prompt.tokens) if prompt.text is None else prompt.text
         decoder, offset, done = Decoder(tokens.decode, prompt.tokens), len(given), 0
@@ -113,6 +114,7 @@ class TextChoices:
             done, echoes = piece.tokens, False
 
     def _add_prompt(self, logprobs: Json, prompt: Sequence[int], text: str, scores: Sequence[Score]) -> None:
+        """Append the prompt's tokens, with their log-probabilities and text offsets, to `logprobs`."""
         spell = self._model.tokens.spell
         decoder = Decoder(spell, ())
         offset = -max(0, spell(prompt).rfind(text))  # the tokenizer may have added a token before the text
@@ -121,6 +123,7 @@ class TextChoices:
             offset += len(decoder.add(token))
 
     def _add_token(self, logprobs: Json, token: int, score: Score | None, offset: int) -> None:
+        """Append one token, with its log-probability, top alternatives and text offset, to `logprobs`."""
         token_bytes, top = self._model.tokens.token_bytes, dict[str, float]()
         for each, logprob in () if score is None else (*score.top, (token, score.logprob)):
             top.setdefault(_name_token(token_bytes(each)), max(logprob, _LOWEST))
@@ -151,7 +154,7 @@ class ChatChoices:
         except DataError as error:
             raise invalid("; ".join(filter(None, [error.problem, error.hint])), "messages") from error
         except Exception as error:  # templates refuse chats in their own ways
-            raise invalid(f"the model's template can't write this chat: {str(error)[:200]}", "messages") from error
+            raise invalid(f"the model's template can't render this chat: {str(error)[:200]}", "messages") from error
         self.prompts = [_require_fit(model, prompt, "messages")]
         self._spelled = model.tokens.spell(prompt.tokens)
         extra = [each for message in messages for each in message.extra.items() if each[1]]
@@ -159,13 +162,13 @@ class ChatChoices:
         notes += [f"the model's template leaves out `{name[:100]}` of a message" for name in sorted(unseen)]
 
     def make_sampling(self, number: int) -> Sampling:
-        """Return how a choice is written."""
+        """Return the sampling settings for choice `number`."""
         sampling = self.request.make_sampling(number, _ANSWER)
         stop = [*sampling.stop, *([self._parser.end] if self._parser and self._parser.end else [])]
         return replace(sampling, stop=stop, logprobs=self.request.top_logprobs if self.request.logprobs else None)
 
     def write(self, prompt: Prompt, sampling: Sampling, stream: TokenStream) -> Iterator[Json]:
-        """Yield a choice without its index: whole, or in parts if a stream is requested."""
+        """Yield a generated choice as JSON without its index: whole, or in parts if streaming is requested."""
         is_stream, done = self.request.stream, 0
         if is_stream:
             yield {"delta": {"role": "assistant", "content": ""}, "logprobs": None, "finish_reason": None}
@@ -187,7 +190,7 @@ class ChatChoices:
             }
 
     def _read_calls(self, written: Sequence[int], stops: Sequence[str]) -> Json:
-        """Return `content` and `tool_calls` of a whole answer; nothing if it has no calls."""
+        """Parse a complete answer into `content` and `tool_calls`; return {} if it has no tool calls."""
         if self._parser is None:
             return {}
         answer = self._model.tokens.spell([each for each in written if each not in self._model.tokens.ends])
@@ -208,6 +211,8 @@ class ChatChoices:
         return {"content": text or None, "tool_calls": listed} if listed else {}
 
     def _describe(self, score: Score) -> Json:
+        """Return a token's log-probability and top alternatives in the format of OpenAI's chat API."""
+
         def describe(token: int, logprob: float) -> Json:
             content = self._model.tokens.token_bytes(token)
             return {"token": _name_token(content), "logprob": max(logprob, _LOWEST), "bytes": list(content)}

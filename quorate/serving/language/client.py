@@ -1,4 +1,4 @@
-"""Texts that a server writes which speaks OpenAI's API, such as `quorate serve`."""
+"""A client that streams generated text from a server with OpenAI's API, such as `quorate serve`."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _OPTIONAL = ("top_k", "min_p", "repetition_penalty", "frequency_penalty", "prese
 def text_from(
     server: str, model: str, prompt: str, chat: bool, sampling: Sampling, api_key: str | None = None
 ) -> Iterator[Written]:
-    """Yield the text that follows a prompt, or the answer to it, piece by piece; see `text_after`.
+    """Yield a server's continuation of a prompt, or its chat answer, piece by piece; see `text_after`.
 
     Args:
-        server: its URL.
-        model: its name there.
+        server: the server's URL.
+        model: the model's name on the server.
         api_key: The key that the server requires; None if it requires none.
 
     Raises:

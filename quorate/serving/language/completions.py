@@ -1,4 +1,4 @@
-"""Answers requests for texts and chats in the form of OpenAI's API, which most programs for language models speak."""
+"""Answers completion and chat requests in the format of OpenAI's API, which most language model clients use."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ CHATS, TEXTS = "/v1/chat/completions", "/v1/completions"
 
 
 class Completions:
-    """Writes texts for many callers at once; threads may share it.
+    """Answers completion and chat requests for many callers at once; it is thread-safe.
 
     Args:
-        name: of the model, which requests have to state.
-        most: requests at a time; further ones are told that the server is busy.
-        batches: writes the texts; None: the model does, on this machine.
+        name: the model's name, which requests have to state.
+        most: maximum number of concurrent requests; further ones are told that the server is busy.
+        batches: the batcher that generates the texts; None creates one that runs the model on this machine.
     """
 
     def __init__(self, model: LanguageModel, name: str, most: int, batches: Batches | None = None) -> None:
@@ -59,13 +59,13 @@ class Completions:
 
     def _require_name(self, name: str) -> None:
         if name != self.name:
-            problem = f"there is no model `{name[:100]}`, but `{self.name}`"
+            problem = f"there is no model `{name[:100]}`; this server has `{self.name}`"
             raise Refused(HTTPStatus.NOT_FOUND, problem, "model", "model_not_found")
 
     def reply(
         self, path: str, body: bytes, check: Callable[[], None] = lambda: None
     ) -> Mapping[str, Any] | Generator[Mapping[str, Any]]:
-        """Return the reply to a request, or its parts if they are wanted one by one.
+        """Return the reply to a request, or a generator of its chunks if streaming is requested.
 
         Args:
             check: A function that raises an OSError if the client has left, which ends the computation.
@@ -91,7 +91,7 @@ class Completions:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """Count a request while it is answered.
+        """Count a request as active within this context, and record its latency or failure.
 
         Raises:
             Refused: if there are too many, or the answer fails.
@@ -119,9 +119,9 @@ class Completions:
     def _write(
         self, choices: TextChoices | ChatChoices, usage: dict[str, int], check: Callable[[], None]
     ) -> Generator[Json]:
-        """Yield all choices, or their parts, and add their tokens to `usage`.
+        """Yield all choices, or their streamed parts, and add their token counts to `usage`.
 
-        At most one batch of them is begun at a time, so that other requests need not wait for all of them.
+        At most one batch of choices is started at a time, so that other requests need not wait for all of them.
         """
         asked = product(choices.prompts, [choices.make_sampling(number) for number in range(choices.request.n)])
         begun = deque[tuple[Prompt, Sampling, TokenStream]]()

@@ -20,7 +20,7 @@ MODELS = "/v1/models"
 
 
 def handler(completions: Completions) -> type[http_endpoint.Handler]:
-    """Return the handler of connections to a model."""
+    """Return the HTTP request handler class that serves these completions."""
     return _Handler.bind(completions=completions)
 
 
@@ -36,7 +36,7 @@ class _Handler(http_endpoint.Handler):
     busy = Refused(HTTPStatus.SERVICE_UNAVAILABLE, "there are too many connections; try later").content()
 
     def find_method(self, path: str) -> str | None:
-        """Return the method of a path, which may be that of a single model."""
+        """Return the HTTP method that a path accepts, including paths of the form /v1/models/NAME."""
         return "GET" if path.startswith(f"{MODELS}/") else super().find_method(path)
 
     def takes_options(self) -> bool:
@@ -65,7 +65,7 @@ class _Handler(http_endpoint.Handler):
             self.send_events(_events(chain([first], reply)))
 
     def refuse(self, refused: http_endpoint.Refused) -> None:
-        """Answer a request that is refused by its header, or its path."""
+        """Send an error in OpenAI's format for a request with invalid headers or path, and close the connection."""
         self.close_connection = True
         hint = "" if refused.hint is None else f"; {refused.hint}"
         code = "invalid_api_key" if refused.status == HTTPStatus.UNAUTHORIZED else None

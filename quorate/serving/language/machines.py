@@ -1,4 +1,4 @@
-"""The roles in serving a language model: alone, or as a leader that has the texts and workers that have blocks."""
+"""The roles in serving a language model: alone, or as a leader that holds the texts and workers that hold blocks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def running(asked: Asked) -> Iterator[Running]:
-    """Serve a language model, or blocks of it."""
+    """Serve a language model in the requested role (alone, leader or worker) while the context lasts."""
     if asked.role is None:
         whole = model.load(asked.run, asked.client)
         digest = run_folder.sha256(*whole.state_dict().values())
@@ -47,6 +47,7 @@ def running(asked: Asked) -> Iterator[Running]:
 
 @contextmanager
 def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterator[Completions]:
+    """Yield a `Completions` service with its own batcher, which is closed when the context exits."""
     for note in whole.generation_notes:
         asked.log(note)
     batches = Batches(whole, computer, asked.settings.samples)
@@ -57,6 +58,7 @@ def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterat
 
 
 def _running(asked: Asked, role: str, digest: str, completions: Completions, **more: Any) -> Running:
+    """Build the `Running` state of a language model server from its `Completions`."""
     handler = endpoint.handler(completions)
     waiting = completions.waiting
     return Running(role, asked.run, digest, completions.latencies, waiting, handler=handler, **more)
@@ -64,7 +66,7 @@ def _running(asked: Asked, role: str, digest: str, completions: Completions, **m
 
 @contextmanager
 def _leader(asked: Asked) -> Iterator[Running]:
-    """Answer requests with the help of others, as `placement.json` says."""
+    """Serve as the leader, which answers requests and has workers compute blocks as `placement.json` says."""
     from quorate.network.addresses import format_address, parse_address
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.serving.generation.chain import Chain
@@ -78,7 +80,9 @@ def _leader(asked: Asked) -> Iterator[Running]:
     part = model.load_part(asked.run, Held(frozenset(held[name]), ends=True))
     model.require_divisible(asked.run, part)
     if part.blocks != len(placement.units):
-        raise DataError(f"`{asked.run / plan.FILE}` has other units than the model", "make it again: quorate place")
+        raise DataError(
+            f"`{asked.run / plan.FILE}` lists different units than the model has", "make it again: quorate place"
+        )
     part.to(asked.device)
     chain, digest = Chain(part, name, stages_of(placement), asked.timeout, asked.log), model.digest(asked.run)
     port = LeaderPort(chain, held, digest, part.width, own, asked.timeout)
@@ -110,13 +114,13 @@ def _worker(asked: Asked) -> Iterator[Running]:
 
 
 def held_by(placement: Placement) -> Mapping[str, list[int]]:
-    """Return the numbers of the blocks that each machine has, for itself or as a spare."""
+    """Return the numbers of the blocks that each machine holds, as the primary or as a spare."""
     numbers = {unit: number for number, unit in enumerate(placement.units)}
     return {tier.name: sorted(numbers[unit] for unit in (*tier.units, *tier.spares)) for tier in placement.tiers}
 
 
 def stages_of(placement: Placement) -> list[Stage]:
-    """Return who computes what, in the order of the model."""
+    """Return a placement's stages in the model's order, each with its primary machine and its spares."""
     from quorate.serving.generation.chain import Stage
 
     found, begin = list[Stage](), 0

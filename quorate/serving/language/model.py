@@ -1,4 +1,4 @@
-"""The language model of a run, which writes texts and answers."""
+"""Loads a run's language model, whole or in part, for text generation."""
 
 from __future__ import annotations
 
@@ -24,17 +24,19 @@ def is_language_model(run: Path) -> bool:
 
 
 def load(run: Path, client: int | None = None) -> LanguageModel:
-    """Return the language model of a run; its texts are not needed.
+    """Load a run's language model; the training texts are not needed.
 
     Args:
-        client: of a personal model; None: the global model.
+        client: number of the client whose personal model is loaded; None for the global model.
 
     Raises:
-        QuorateError: if it has none; see `final_model.load`.
+        QuorateError: if the run has no language model; see `final_model.load`.
     """
     if not is_language_model(run):
         task = run_folder.read(run)["task"]
-        raise RunError(f"`{run}` trained `{task}`, which writes no texts", f'a run of a task with name = "{TASK}"')
+        raise RunError(
+            f"`{run}` trained `{task}`, which does not generate text", f'a run of a task with name = "{TASK}"'
+        )
     module = final_model.load(run, client=client, needs_data=False).module
     assert isinstance(module, LanguageModel)
     return module
@@ -55,7 +57,7 @@ def load_part(run: Path, held: Held) -> LanguageModel:
         with safe_open(path, "pt") as file:
             found = {name: file.get_tensor(name) for name in set(file.keys()) & state.keys()}
     except (SafetensorError, OSError) as error:
-        raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be cut short") from error
+        raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be truncated") from error
     missing = [name for name, each in model.named_parameters() if each.requires_grad and name not in found]
     if missing or any(found[name].shape != state[name].shape for name in found):
         raise DataError(f"`{path}` does not fit the task's model", "was the task changed since the run?")

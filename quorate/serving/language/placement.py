@@ -35,13 +35,13 @@ _NUMBER = 4  # bytes
 
 
 class Costs(NamedTuple):
-    """What a model takes for one token.
+    """A language model's compute, memory and communication costs for one token.
 
     Args:
-        blocks: their number, all alike.
-        block: one of them.
-        ends: embedding and output layer.
-        sent: bytes between two machines.
+        blocks: number of blocks, which are all alike.
+        block: the cost of one block.
+        ends: the cost of the embedding and the output layer.
+        sent: bytes sent between two machines.
     """
 
     blocks: int
@@ -51,12 +51,13 @@ class Costs(NamedTuple):
 
 
 class Division(NamedTuple):
-    """Who computes what.
+    """An assignment of a model's blocks to tiers.
 
     Args:
         blocks: the number of blocks of each tier.
-        spares: for each tier, the number of the one that also has its blocks; None: no other has the memory for them.
-        seconds: for one token.
+        spares: index of the tier that holds a spare copy of each tier's blocks; None if no other has the memory for
+            them.
+        seconds: predicted time for one token.
     """
 
     blocks: tuple[int, ...]
@@ -65,10 +66,10 @@ class Division(NamedTuple):
 
 
 def costs_of(run: Path, timed: bool) -> Costs:
-    """Return what the model of a run takes.
+    """Return the per-token costs of a run's language model.
 
     Args:
-        timed: also on this machine.
+        timed: whether to also time the computation on this machine.
 
     Raises:
         QuorateError: if it can't be divided.
@@ -90,7 +91,7 @@ def _measure(part: nn.Module) -> tuple[int, int]:
 
 
 def _seconds(part: LanguageModel, begin: int, end: int | None) -> float:
-    """Return the median time that this machine takes for a token."""
+    """Return the median seconds that this machine takes to compute blocks `begin` to `end` for one token."""
     machine, times = OneMachine(part), list[float]()
     for token in range(_REPEATS):
         began = time.perf_counter()
@@ -100,7 +101,7 @@ def _seconds(part: LanguageModel, begin: int, end: int | None) -> float:
 
 
 def divide(costs: Costs, tiers: Sequence[Tier]) -> Division:
-    """Return the division with the least time for a token, among those in which most machines may be lost.
+    """Return the fastest assignment of blocks to tiers, among those that leave the fewest machines without a spare.
 
     Raises:
         RecipeError: if the machines have too little memory.
@@ -118,7 +119,7 @@ def divide(costs: Costs, tiers: Sequence[Tier]) -> Division:
 
 
 def _unprotected(division: Division) -> int:
-    """Return how many machines can't be lost, besides the first."""
+    """Return how many machines besides the first hold blocks that no spare has."""
     others = zip(division.blocks[1:], division.spares[1:], strict=True)
     return sum(bool(blocks) and spare is None for blocks, spare in others)
 
@@ -127,10 +128,10 @@ def _fastest(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], room: Seq
     """Return the division with the least time for a token.
 
     Args:
-        most: blocks of each machine.
-        room: for its spares, too.
+        most: maximum number of blocks that each machine may compute.
+        room: number of blocks that each machine can hold, including spare copies.
     """
-    # Time and numbers of blocks by how many are given away.
+    # Best time and blocks per tier, by the number of blocks assigned so far.
     best: dict[int, tuple[float, tuple[int, ...]]] = {0: (costs.ends.on(tiers[0]), ())}
     for number, tier in enumerate(tiers):
         found = dict[int, tuple[float, tuple[int, ...]]]()
@@ -145,7 +146,7 @@ def _fastest(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], room: Seq
 
 
 def _room(costs: Costs, tiers: Sequence[Tier], number: int) -> int:
-    """Return how many blocks a machine can hold."""
+    """Return how many blocks fit into the memory of tier `number`."""
     left = tiers[number].memory - (0 if number else costs.ends.read)
     return costs.blocks if not isfinite(left) else max(0, min(costs.blocks, int(left // costs.block.read)))
 
@@ -158,7 +159,7 @@ def _sending(costs: Costs, tiers: Sequence[Tier], number: int) -> float:
 
 
 def _spares(room: Sequence[int], blocks: Sequence[int]) -> tuple[int | None, ...]:
-    """Return for each machine but the first which other has memory for its blocks, too."""
+    """Return for each machine the index of another with memory for a spare copy of its blocks; None for the first."""
     left, found = [most - its for most, its in zip(room, blocks, strict=True)], list[int | None]([None])
     for number in range(1, len(room)):
         order = [0, *range(number + 1, len(room)), *range(1, number)]  # so that equal ones can stand in a ring
@@ -170,7 +171,7 @@ def _spares(room: Sequence[int], blocks: Sequence[int]) -> tuple[int | None, ...
 
 
 def placement_of(division: Division, tiers: Sequence[Tier]) -> Placement:
-    """Return a division as `placement.json` holds it."""
+    """Convert a `Division` into the `Placement` that is stored in `placement.json`."""
     names, begin = list[list[str]](), 0
     for its in division.blocks:
         names.append([f"blocks.{number}" for number in range(begin, begin + its)])
@@ -187,12 +188,12 @@ def placement_of(division: Division, tiers: Sequence[Tier]) -> Placement:
 
 
 class Placed(NamedTuple):
-    """What `quorate place` tells.
+    """The result that `quorate place` reports.
 
     Args:
-        rows: of a table, by name: tokens a second.
-        lines: who computes what, and who may be lost.
-        facts: as JSON.
+        rows: rows of the printed table: tokens per second, by name.
+        lines: sentences on which machine computes which blocks, and which machines may be lost.
+        facts: the result as JSON values.
     """
 
     where: Path
@@ -202,7 +203,7 @@ class Placed(NamedTuple):
 
 
 def placed(run: Path, tiers: Sequence[Tier]) -> Placed:
-    """Divide the model of a run, and write `placement.json`."""
+    """Divide a run's language model among the tiers, write `placement.json`, and return the report."""
     costs = costs_of(run, any(tier.speed is None for tier in tiers))
     division = divide(costs, tiers)
     placement = placement_of(division, tiers)
@@ -215,6 +216,7 @@ def placed(run: Path, tiers: Sequence[Tier]) -> Placed:
 
 
 def _lines(placement: Placement) -> list[str]:
+    """Return report lines on each tier's blocks, and on what happens if a tier is lost."""
     lines, tiers = list[str](), placement.tiers
     for number, tier in enumerate(tiers):
         own = [each.removeprefix("blocks.") for each in tier.units]
@@ -223,7 +225,7 @@ def _lines(placement: Placement) -> list[str]:
     for tier in tiers[1:]:
         spare = next((each.name for each in tiers if tier.units and set(tier.units) <= set(each.spares)), None)
         if spare is not None:
-            lines.append(f"if {tier.name} is lost, {spare} goes on, which has its blocks, too")
+            lines.append(f"if {tier.name} is lost, {spare} takes over, since it also has its blocks")
         elif tier.units:
             lines.append(f"if {tier.name} is lost, texts wait for it: no other machine has the memory for its blocks")
     return lines

@@ -35,15 +35,15 @@ _UNSUPPORTED: Mapping[str, tuple[Any, ...]] = {
     "top_logprobs": (0,),  # of a text
     "verbosity": ("medium",),
 }
-"""Unsupported fields of the API, with the values that ask for nothing."""
+"""Unsupported fields of the API, each with the values that have no effect and are therefore accepted."""
 
 
 class Refused(Exception):
-    """A request that gets an error instead of a text.
+    """An error that is sent in reply to a request, in the format of OpenAI's API.
 
     Args:
         param: the field that is wrong.
-        code: a name that programs know.
+        code: a machine-readable error code.
     """
 
     def __init__(self, status: HTTPStatus, message: str, param: str | None = None, code: str | None = None) -> None:
@@ -70,7 +70,7 @@ class _StreamOptions(_Fields):
 
 
 class Request(_Fields):
-    """The fields that texts and chats have in common; see `Sampling`."""
+    """The fields that completion and chat requests have in common; see `Sampling`."""
 
     model: str
     max_tokens: int | None = Field(default=None, ge=0, le=MOST_TOKENS)
@@ -95,7 +95,7 @@ class Request(_Fields):
 
     @classmethod
     def read(cls, body: bytes) -> tuple[Self, list[str]]:
-        """Return the request in a body, and notes on the fields that are not used. Null stands for a field's default.
+        """Parse a request body; return the request, and notes on ignored fields. Null means a field's default.
 
         Raises:
             Refused: if it is not valid.
@@ -122,7 +122,7 @@ class Request(_Fields):
         return request, notes
 
     def make_sampling(self, number: int, usual: int) -> Sampling:
-        """Return how a choice is written.
+        """Return the sampling settings for one choice.
 
         Args:
             number: The number of the choice among those of its prompt.
@@ -167,7 +167,7 @@ class ChatRequest(Request):
     parallel_tool_calls: bool = True
 
     def check(self) -> None:
-        """Raise `Refused` if fields contradict each other, or ask for a guarantee about calls of tools."""
+        """Raise `Refused` if fields contradict each other, or ask for forced or strict tool calls."""
         if self.top_logprobs and not self.logprobs:
             raise invalid('`top_logprobs` needs "logprobs": true', "top_logprobs")
         if self.tool_choice not in ("auto", "none"):
@@ -186,7 +186,7 @@ def _parse_object(body: bytes) -> dict[str, Any]:
     try:
         given = json.loads(body)
         if not isinstance(given, dict):
-            raise ValueError("it is no object")
+            raise ValueError("it is not an object")
     except (ValueError, RecursionError) as error:
         raise invalid(f"the request is not valid JSON: {str(error)[:100]}", None) from error
     return given

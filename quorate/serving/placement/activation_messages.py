@@ -1,6 +1,6 @@
-"""Activations between tiers: the bytes of their messages, and what the next tier decodes.
+"""Models the activations sent between tiers: the size of their messages, and the values that the next tier decodes.
 
-A codec encodes each tensor of floating point by itself; all others travel as they are.
+A codec encodes each floating-point tensor separately; all other tensors are sent unchanged.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from quorate.serving.tiers.activation_codec import find_codec
 from quorate.training.activations import Activations, each_of, of_each
 
 NONE = "none"
-"""On the command line: activations are not encoded."""
+"""The codec name on the command line that means that activations are not encoded."""
 
 
 def exchange_of(name: str | None) -> Exchange:
-    """Return what encodes activations by a codec with its default settings; None: they travel as they are.
+    """Return an `Exchange` that encodes activations with the named codec's defaults; with None it sends them unchanged.
 
     Raises:
         RecipeError: if there is no codec of that name, or it is not for activations.
@@ -49,10 +49,13 @@ def sent_bytes(exchange: Exchange, activations: Activations) -> int:
 
 
 def received(exchange: Exchange, activations: Activations) -> Activations:
-    """Return what the next tier decodes of activations (n, ...), whose samples are sent one by one."""
+    """Return activations (n, ...) as the next tier would decode them, with each sample encoded separately."""
     context = StepContext(0, 0, 2, Rand(0).fold("activations"))
 
     def decoded(tensor: Tensor) -> Tensor:
+        """Encode and decode each sample of one tensor; tensors that the codec does not apply to are returned
+        unchanged.
+        """
         if not _is_encoded(exchange, tensor):
             return tensor
         found = torch.empty(tensor.shape, dtype=tensor.dtype)

@@ -1,4 +1,4 @@
-"""What a placed model answers to samples with known targets: at its end, and at each early exit."""
+"""Evaluates a placed model on labelled samples: at its final output, and at each early exit."""
 
 from __future__ import annotations
 
@@ -28,11 +28,12 @@ _THRESHOLDS = [1 - 10 ** (-step / 20) for step in range(6, 120)]  # from 0.5 to 
 
 @dataclass(frozen=True)
 class Answers:
-    """Answers to n samples.
+    """A model's results on n samples, at its final output and at each early exit.
 
     Args:
-        right: (n,), the labels that the model predicts, over the mean number of a sample: their mean is the accuracy.
-        sure: (n,) by exit, the probability of its most likely class.
+        right: (n,), each sample's correctly predicted labels, divided by the mean number of labels per sample, so that
+            their mean is the accuracy.
+        sure: (n,) by exit, the probability of the exit's most likely class.
         right_at: (n,) by exit, whether that class is right.
     """
 
@@ -41,7 +42,9 @@ class Answers:
     right_at: Mapping[str, Tensor]
 
     def leaving(self, exits: Sequence[str], threshold: float) -> tuple[Tensor, list[float]]:
-        """Return which answers are right (n,), and the share of all samples that leaves at each exit."""
+        """Return which answers are right (n,) if samples exit early at `threshold`, and the fraction leaving at each
+        exit.
+        """
         right, inside, shares = self.right.clone(), torch.ones(len(self.right), dtype=torch.bool), list[float]()
         for each in exits:
             leaves = inside & (self.sure[each] >= threshold)
@@ -71,6 +74,7 @@ def _batches(data: Data, indices: Tensor) -> Iterator[tuple[Any, Tensor]]:
 
 @torch.no_grad()
 def _passed(units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]) -> Iterator[tuple[int, Activations]]:
+    """Run a batch through the units, yielding each unit's number and output; inputs of `sent` units pass the codec."""
     for number, unit in enumerate(units.modules.values()):
         if number in sent:
             x = received(exchange, x)
@@ -87,10 +91,10 @@ def answer(
     sent: Collection[int],
     ignored: float = IGNORED,
 ) -> Answers:
-    """Answer to some samples.
+    """Evaluate the model and its early exits on the samples at `indices`.
 
     Args:
-        heads: of the exits, by the unit before them.
+        heads: the exits' classifiers, by the name of the unit before them.
         exchange: encodes activations.
         sent: units whose input comes from another tier.
         ignored: the label that does not count.
@@ -117,16 +121,16 @@ def answer(
 
 
 def loss(before: Tensor, after: Tensor) -> float:
-    """Return an upper limit of the accuracy that is lost from (n,) to (n,).
+    """Return an upper confidence bound on the accuracy lost between two per-sample results (n,).
 
-    It is that of a one-sided confidence interval of 95 %, so that it holds for other samples, too.
+    It is the bound of a one-sided 95 % confidence interval, so that it holds for other samples too.
     """
     difference = before - after
     return float(difference.mean()) + _CONFIDENT * float(difference.std(correction=0)) / sqrt(len(difference))
 
 
 def least_threshold(answers: Answers, exits: Sequence[str], before: Tensor, most: float) -> float | None:
-    """Return the least threshold by which, as by all higher ones, at most so much accuracy is lost.
+    """Return the lowest exit threshold at and above which at most `most` accuracy is lost.
 
     Returns:
         None if there is none.

@@ -1,4 +1,4 @@
-"""The places of consecutive units on tiers by which most samples pass in a second: the slowest tier or link decides.
+"""Assigns consecutive units to tiers for the highest throughput, which the slowest tier or link determines.
 
 Source: Hansen and Lih, "Improved algorithms for partitioning problems in parallel, pipelined, and distributed
 computing", IEEE Transactions on Computers 1992, of chains on machines in a given order.
@@ -12,7 +12,7 @@ from math import inf
 
 
 def least_bottleneck(computing: Sequence[Sequence[float]], sending: Sequence[Sequence[float]]) -> list[int]:
-    """Return the tier of each of n units, none before that of the unit before it.
+    """Assign each of n units to a tier, in non-decreasing order, so that the slowest tier or link is fastest.
 
     Args:
         computing: (k, n), seconds of each unit on each tier.

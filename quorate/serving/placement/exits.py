@@ -1,8 +1,8 @@
-"""Early exits: a linear classifier on the output of a unit, trained while the model stays as it is.
+"""Early exits: a linear classifier on the output of a unit, trained while the model stays frozen.
 
-A sample leaves the model there if the classifier is sure enough of its most likely class. The exit's file holds
-`weight` (classes, k) and `bias` (classes,). Of pictures (n, channels, height, width), it takes the means over s x s
-equal parts of each channel, k = channels s^2.
+A sample leaves the model there if the classifier is confident enough in its most likely class. The exit's file holds
+`weight` (classes, k) and `bias` (classes,). For feature maps (n, channels, height, width), the classifier takes each
+channel average-pooled to s x s, so k = channels s^2.
 
 Source: Kaya, Hong and Dumitras, "Shallow-deep networks: understanding and mitigating network overthinking", ICML 2019;
 Teerapittayanon, McDanel and Kung, "BranchyNet: fast inference via early exiting from deep neural networks", ICPR 2016,
@@ -24,7 +24,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError
 from quorate.core.files import write_atomically
 
-_FEATURES = 1024  # of pictures, at most
+_FEATURES = 1024  # maximum number of pooled features of a feature map
 _DECAY = 1e-4
 _ITERATIONS = 60
 
@@ -50,12 +50,12 @@ class ExitHead(nn.Module):
 
 
 def suits(activations: object) -> bool:
-    """Return whether an exit can take the output of a unit: one tensor, (n, k) or pictures."""
+    """Return whether an exit can take a unit's output: one floating-point tensor, (n, k) or (n, channels, h, w)."""
     return isinstance(activations, Tensor) and activations.is_floating_point() and activations.dim() in (2, 4)
 
 
 def width(activations: Tensor) -> int:
-    """Return k for the output of a unit."""
+    """Return the number of features, k, that an exit's classifier takes from a unit's output."""
     if activations.dim() == 2:
         return activations.shape[1]
     channels, height, across = activations.shape[1:]
@@ -63,7 +63,7 @@ def width(activations: Tensor) -> int:
 
 
 def features(activations: Tensor, count: int) -> Tensor:
-    """Return what an exit's classifier takes, (n, count)."""
+    """Return the input (n, count) of an exit's classifier: the activations, average-pooled if they are feature maps."""
     if activations.dim() == 2:
         return activations
     return functional.adaptive_avg_pool2d(activations, isqrt(count // activations.shape[1])).flatten(1)
@@ -114,7 +114,7 @@ def read(path: Path) -> ExitHead:
         held = load_file(path)
         weight, bias = held["weight"], held["bias"]
     except (SafetensorError, OSError, KeyError) as error:
-        raise DataError(f"`{path}` is no early exit: {error}", "`quorate place` writes it again") from error
+        raise DataError(f"`{path}` is not a valid early exit: {error}", "`quorate place` writes it again") from error
     if weight.dim() != 2 or bias.shape != weight.shape[:1]:
-        raise DataError(f"`{path}` is no early exit: its tensors don't fit", "`quorate place` writes it again")
+        raise DataError(f"`{path}` is not a valid early exit: its tensors don't fit", "`quorate place` writes it again")
     return ExitHead(weight, bias)

@@ -1,6 +1,7 @@
-"""Latency, traffic, throughput and energy of a model whose units are on given tiers, and the best tiers for each.
+"""Predicts latency, traffic, throughput and energy of a model placed on tiers, and finds the best placement for each.
 
-All are means over samples: what follows an early exit counts for the share of samples that get there.
+All values are means over samples: the cost of units after an early exit is weighted by the fraction of samples that
+reach them.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from quorate.serving.placement.plan import Objective
 
 @dataclass(frozen=True)
 class Forecast:
-    """What a sample takes.
+    """The predicted cost of one sample.
 
     Args:
-        seconds: until the answer is on the first tier.
-        sent_bytes: over all links.
+        seconds: latency until the answer is back on the first tier.
+        sent_bytes: bytes sent over all links.
         interval: seconds between two answers, if samples follow one another without a pause.
-        joules: of the first tier; None: its power is not known.
+        joules: energy used by the first tier; None if its power is not known.
     """
 
     seconds: float
@@ -33,7 +34,7 @@ class Forecast:
     joules: float | None
 
     def of(self, objective: Objective) -> float:
-        """Return what an objective wants to be small."""
+        """Return the quantity that an objective minimises: latency, interval between answers, or energy."""
         if objective == "energy":
             assert self.joules is not None
             return self.joules
@@ -42,13 +43,13 @@ class Forecast:
 
 @dataclass(frozen=True)
 class Costs:
-    """What n units cost.
+    """The computing and transfer costs of a model's n units on given tiers.
 
     Args:
-        computing: of each unit, and of the early exit after it.
+        computing: the work of each unit, and of the early exit after it, if any.
         sent: bytes of each unit's input, as it is sent.
-        coding: to encode each unit's input and to decode it, half each.
-        reaching: the share of samples that gets to each unit.
+        coding: the work to encode and decode each unit's input, half on each side.
+        reaching: the fraction of samples that reaches each unit.
     """
 
     tiers: Sequence[Tier]
@@ -58,18 +59,21 @@ class Costs:
     reaching: Sequence[float]
 
     def _computing(self, unit: int, tier: int) -> float:
+        """Return the mean seconds per sample that a unit takes on a tier."""
         return self.reaching[unit] * sum(work.on(self.tiers[tier]) for work in self.computing[unit])
 
     def _coding(self, unit: int, tier: int) -> float:
+        """Return the mean seconds per sample that a tier takes to encode, or to decode, a unit's input."""
         return self.reaching[unit] * self.coding[unit].on(self.tiers[tier]) / 2
 
     def _transfer(self, unit: int, link: int) -> float:
+        """Return the mean seconds per sample to transfer a unit's input over a link."""
         rate = self.tiers[link].uplink
         assert rate is not None
         return self.reaching[unit] * self.sent[unit] / rate
 
     def _sending(self, unit: int, link: int, watts: tuple[float, float, float]) -> float:
-        """Return the cost of sending a unit's input.
+        """Return the weighted cost of sending a unit's input over a link: encoding, transfer and waiting.
 
         Args:
             watts: weights of a second in which the first tier computes, waits, and sends.
@@ -92,13 +96,14 @@ class Costs:
 
     @property
     def _watts(self) -> tuple[float, float, float] | None:
+        """The first tier's (busy, idle, radio) power in watts; None if any of them is unknown."""
         first = self.tiers[0]
         if first.busy_watts is None or first.idle_watts is None or first.radio_watts is None:
             return None
         return first.busy_watts, first.idle_watts, first.radio_watts
 
     def best(self, objective: Objective) -> tuple[int, ...]:
-        """Return the tier of each unit that suits an objective best."""
+        """Return the tier of each unit in the placement that is best for an objective."""
         count, tiers = len(self.sent), range(len(self.tiers))
         if objective == "throughput":
             computing = [[self._computing(unit, tier) for unit in range(count)] for tier in tiers]
@@ -109,14 +114,14 @@ class Costs:
         return tuple(found[f"{unit}"] for unit in range(count))
 
     def _occupied(self, link: int) -> list[float]:
-        """Return the seconds for which each unit's input occupies a link, and those who encode and decode it."""
+        """Return for each unit the seconds to encode its input, transfer it over a link, and decode it."""
         return [
             self._transfer(unit, link) + self._coding(unit, link) + self._coding(unit, link + 1)
             for unit in range(len(self.sent))
         ]
 
     def forecast(self, places: Sequence[int]) -> Forecast:
-        """Return what a sample takes if the units are on these tiers."""
+        """Return the predicted cost of a sample if the units are on the tiers in `places`."""
         tiers = {"": 0} | {f"{unit}": tier for unit, tier in enumerate(places)}
         crossings = [
             (unit, link) for unit, tier in enumerate(places) for link in range(places[unit - 1] if unit else 0, tier)

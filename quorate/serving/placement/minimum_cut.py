@@ -1,4 +1,4 @@
-"""The cheapest places of operations on tiers, by a minimum cut: for any graph, any number of tiers, and no way back.
+"""Finds the cheapest assignment of any graph's operations to tiers by a minimum cut; data only flow to later tiers.
 
 An operation has a cost on each tier, and sending its output over a link has a cost, which is paid once however many
 operations beyond the link need it.
@@ -21,11 +21,11 @@ _UNIT = 1 << 50  # the sum of all finite costs as an integer: cuts of integers a
 
 @dataclass(frozen=True)
 class Operation:
-    """What has to be computed on one of the tiers 0 to k - 1.
+    """A node of the computation graph, which has to run on one of the tiers 0 to k - 1.
 
     Args:
-        costs: (k,), on each tier; infinity where it is impossible.
-        sending: (k - 1,), of its output over the link from each tier to the next.
+        costs: (k,), cost on each tier; infinity where it is impossible.
+        sending: (k - 1,), cost of sending the output over the link from each tier to the next.
         inputs: the operations whose outputs it takes.
     """
 
@@ -35,7 +35,7 @@ class Operation:
 
 
 def total_cost(operations: Mapping[str, Operation], tiers: Mapping[str, int]) -> float:
-    """Return what places cost; infinity if an output would have to go back."""
+    """Return the cost of an assignment of operations to tiers; infinity if an output would go to an earlier tier."""
     cost, farthest = 0.0, dict(tiers)
     for name, operation in operations.items():
         cost += operation.costs[tiers[name]]
@@ -47,10 +47,10 @@ def total_cost(operations: Mapping[str, Operation], tiers: Mapping[str, int]) ->
 
 
 def cheapest(operations: Mapping[str, Operation]) -> dict[str, int]:
-    """Return the tier of each operation, by which the total cost is least.
+    """Return the tier of each operation in the assignment with the lowest total cost.
 
     Args:
-        operations: each after those whose outputs it takes.
+        operations: the operations by name, in topological order.
     """
     merged, members = _merged(operations)
     found = _cut(merged)
@@ -58,10 +58,11 @@ def cheapest(operations: Mapping[str, Operation]) -> dict[str, int]:
 
 
 def _merged(operations: Mapping[str, Operation]) -> tuple[dict[str, Operation], dict[str, list[str]]]:
-    """Join operations with the only one that takes their output, if a cut between the two can't be cheapest.
+    """Merge each operation into its only consumer if a cut between the two can't be the cheapest.
 
-    So it is if the operation costs no more on later tiers, and sending its only input is as cheap as its output: then
-    the cut may as well be before it.
+    That is the case if the operation costs no more on later tiers, and sending its only input is no more expensive than
+    sending its output: the cut may then as well be before it. Returns the merged operations, and the original names in
+    each.
     """
     left, members = dict(operations), {name: [name] for name in operations}
     uses = Counter(each for operation in operations.values() for each in operation.inputs)
@@ -82,6 +83,7 @@ def _merged(operations: Mapping[str, Operation]) -> tuple[dict[str, Operation], 
 
 
 def _cut(operations: Mapping[str, Operation]) -> dict[str, int]:
+    """Return the cheapest tier of each operation, from a minimum cut of the layered flow graph."""
     import networkx  # which takes some tenths of a second
 
     tiers = max(len(operation.costs) for operation in operations.values())
@@ -91,6 +93,7 @@ def _cut(operations: Mapping[str, Operation]) -> dict[str, int]:
     scale = _UNIT / (sum(every) or 1.0)
 
     def capacity(cost: float) -> dict[str, int]:
+        """Return networkx's edge attributes for a cost: a scaled integer capacity, or none if the cost is infinite."""
         return {"capacity": round(cost * scale)} if isfinite(cost) else {}  # without one, an edge is never cut
 
     graph, start, end = networkx.DiGraph(), "start", "end"

@@ -26,11 +26,11 @@ _REPEATS = 5  # of which the shortest counts
 
 
 class Work(NamedTuple):
-    """What it takes to compute something for one sample.
+    """The cost of a computation for one sample.
 
     Args:
-        operations: on floating-point numbers.
-        read: bytes of parameters.
+        operations: number of floating-point operations.
+        read: bytes of parameters that are read.
         measured: seconds that this machine took; 0 if no tier needs them.
     """
 
@@ -39,7 +39,7 @@ class Work(NamedTuple):
     measured: float = 0.0
 
     def on(self, tier: Tier) -> float:
-        """Return the seconds that a tier takes."""
+        """Return the estimated seconds that this work takes on a tier."""
         if tier.speed is None:
             assert tier.measured_factor is not None
             return self.measured * tier.measured_factor
@@ -51,9 +51,9 @@ class ModelUnits:
     """A trained model as n units that are applied in their order.
 
     Args:
-        modules: by name, in evaluation mode.
+        modules: the units by name, in evaluation mode.
         shapes: (n + 1,), the input of each unit and the last one's output, for one sample, on torch's device "meta".
-        operations: (n,), on floating-point numbers for one sample.
+        operations: (n,), floating-point operations of each unit for one sample.
     """
 
     modules: Mapping[str, nn.Module]
@@ -66,7 +66,7 @@ class ModelUnits:
         return tuple(self.modules)
 
     def works(self, timed: bool) -> list[Work]:
-        """Return what each unit takes.
+        """Return the `Work` of each unit for one sample.
 
         Args:
             timed: time the units on this machine, too.
@@ -79,7 +79,7 @@ class ModelUnits:
 
 
 def units_of(final: Final) -> ModelUnits:
-    """Return the units of a run's model, which share its parameters.
+    """Split a run's model into units, which share its parameters.
 
     Raises:
         RecipeError: if the model can't be cut.
@@ -101,7 +101,7 @@ def units_of(final: Final) -> ModelUnits:
 
 @torch.no_grad()
 def _require_equal(model: nn.Module, units: ModelUnits, example: Tensor) -> None:
-    """Refuse a sequence of layers with a `forward` of its own."""
+    """Raise unless applying the units in order gives the model's own output on an example."""
     x = example
     for name, unit in units.modules.items():
         try:
@@ -110,17 +110,17 @@ def _require_equal(model: nn.Module, units: ModelUnits, example: Tensor) -> None
             raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
     if not torch.equal(x, apply(model, example)):
         raise RecipeError(
-            f"`{type(model).__name__}` does more than to apply its layers in order, so it can't be cut",
+            f"`{type(model).__name__}` does more than apply its layers in order, so it can't be cut",
             "derive it from `nn.Module`, not from `nn.Sequential`",
         )
 
 
 @torch.no_grad()
 def seconds_of(function: Callable[[Any], object], like: Activations) -> float:
-    """Return the shortest time that a function takes on this machine.
+    """Return the shortest of several wall times of a function on this machine, in seconds.
 
     Args:
-        like: its argument, of which only shapes and types count.
+        like: template of the function's argument; zeros of its shapes and dtypes are passed.
     """
     times = list[float]()
     for _ in range(1 + _REPEATS):

@@ -1,4 +1,4 @@
-"""Ways to place a trained model, and the plan that is the best of them."""
+"""Candidate placements of a trained model, and the plan that holds the best of them."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from quorate.serving.placement.plan import Exit, Objective, Placement, TierUnits
 
 @dataclass(frozen=True)
 class Option:
-    """One way to place a model.
+    """One candidate placement of a model: tiers, codec and early exits.
 
     Args:
         places: the tier of each unit.
         exits: the units after which samples may leave.
-        shares: of all samples, which leave at each exit.
-        accuracy: on other data than those of the choice; None: the model does not predict classes.
+        shares: fraction of all samples that leaves at each exit.
+        accuracy: accuracy on held-out data that were not used for the choice; None if the model does not predict
+            classes.
     """
 
     places: tuple[int, ...]
@@ -40,12 +41,12 @@ class Option:
 
 @dataclass(frozen=True)
 class Plan:
-    """The best way, and others to compare it with.
+    """The best placement, and alternatives to compare it with.
 
     Args:
-        alternatives: by name: the whole model on one tier, and the best way without early exits.
+        alternatives: other placements by name: the whole model on one tier, and the best one without early exits.
         units: names of the model's units.
-        heads: of the exits that were trained.
+        heads: the trained classifiers of the early exits, by unit.
     """
 
     objective: Objective
@@ -56,7 +57,7 @@ class Plan:
     heads: Mapping[str, ExitHead]
 
     def placement(self) -> Placement:
-        """Return what `placement.json` holds."""
+        """Return the best option as the `Placement` that is stored in `placement.json`."""
         places, best = self.best.places, self.best
         names = [
             tuple(name for name, place in zip(self.units, places, strict=True) if place == tier)

@@ -27,9 +27,9 @@ class TierUnits(_Part):
     """The units that one tier computes.
 
     Args:
-        name: of the tier.
+        name: the tier's name.
         units: names of consecutive units of the model; [] if it has none.
-        spares: units of other tiers that it computes, too, so that they can be lost.
+        spares: units of other tiers that this tier also computes, so that those tiers may be lost.
     """
 
     name: str = Field(min_length=1)
@@ -42,8 +42,8 @@ class Exit(_Part):
 
     Args:
         after: the unit whose output it takes.
-        threshold: the least probability of the most likely class with which a sample leaves.
-        weights: its file in the same folder.
+        threshold: the minimum probability of the most likely class at which a sample leaves.
+        weights: name of the exit's file, in the same folder.
     """
 
     after: str
@@ -57,10 +57,10 @@ class Placement(_Part):
     Args:
         format: the version.
         objective: what was optimised.
-        tiers: in the order of the data's way.
-        codec: of the activations between tiers, as recipes name it, e.g. "int8"; null: they are not encoded.
+        tiers: the tiers, in the order in which the data pass through them.
+        codec: codec for the activations between tiers, as recipes name it, e.g. "int8"; null: they are not encoded.
         exits: where samples may leave early.
-        seconds: expected for one sample, from its input on the first tier until the answer is there.
+        seconds: expected latency of one sample, from its input on the first tier until the answer is back there.
     """
 
     format: Literal[1] = 1
@@ -72,6 +72,7 @@ class Placement(_Part):
 
     @model_validator(mode="after")
     def _fits(self) -> Placement:
+        """Check that tier names and units are unique, and that spares and exits refer to existing units in order."""
         names, units = [tier.name for tier in self.tiers], self.units
         if len(set(names)) < len(names):
             raise ValueError("two tiers have the same name")
@@ -83,7 +84,7 @@ class Placement(_Part):
             if each.after not in units:
                 raise ValueError(f"the exit after `{each.after}` follows no unit")
         if [each.after for each in self.exits] != [unit for unit in units if unit in {e.after for e in self.exits}]:
-            raise ValueError("the exits must follow different units, in the order of these")
+            raise ValueError("the exits must follow different units, in the order of the units")
         return self
 
     @property
@@ -93,7 +94,7 @@ class Placement(_Part):
 
 
 def write(run: Path, placement: Placement) -> Path:
-    """Write the plan into a run's folder.
+    """Write a placement to `placement.json` in a run's folder, and return the file's path.
 
     Raises:
         WriteError: if that is not possible.
@@ -103,7 +104,7 @@ def write(run: Path, placement: Placement) -> Path:
 
 
 def read(run: Path) -> Placement:
-    """Read the plan of a run.
+    """Read a run's `placement.json`.
 
     Raises:
         DataError: if there is none, or it is damaged or of a later version.
@@ -118,5 +119,5 @@ def read(run: Path) -> Placement:
         where = ".".join(map(str, first["loc"]))
         what = f"`{where}`: {first['msg']}" if where else first["msg"].removeprefix("Value error, ")
         raise DataError(
-            f"`{path}` is no placement of format 1: {what}", f"quorate place {typed(run)} --cluster home"
+            f"`{path}` is not a placement of format 1: {what}", f"quorate place {typed(run)} --cluster home"
         ) from error

@@ -38,9 +38,9 @@ from quorate.training.gradient import apply
 
 _SAMPLES = 2_000  # of the test data for the choice, and as many for the report, at most
 _TRAINING = 10_000  # samples by which exits are trained, at most
-_FEWEST = 500  # of both, however large the model is
+_FEWEST = 500  # minimum for both sample counts, however large the model is
 _OPERATIONS = 5e11  # on floating-point numbers, above which fewer samples are taken
-_LEAVING = 0.01  # the least share of samples for which an exit is worth its place
+_LEAVING = 0.01  # minimum fraction of samples that must leave at an exit to keep it
 _WORTH = 0.95  # of the latency, or other objective, without early exits: above that, they are left out
 _EXITS = 3  # that are tried
 _CODING = 8  # operations for each number that is encoded and decoded
@@ -49,11 +49,11 @@ Progress = Callable[[str], None]
 
 
 class Settings(NamedTuple):
-    """What a plan may do.
+    """The objective of the placement search, and the options that it may use.
 
     Args:
-        codecs: of activations; None: they are sent as they are, which is always possible.
-        most_loss: of accuracy, in [0, 1], by codec and exits together.
+        codecs: candidate codecs for activations; None means unencoded, which is always a candidate.
+        most_loss: maximum accuracy, in [0, 1], that codec and exits together may lose.
         early_exits: whether samples may leave the model early.
     """
 
@@ -64,10 +64,10 @@ class Settings(NamedTuple):
 
 
 def make_plan(final: Final, tiers: Sequence[Tier], settings: Settings, progress: Progress = lambda _: None) -> Plan:
-    """Plan a run's model.
+    """Search for the best placement of a run's model on the tiers.
 
     Args:
-        progress: is called with what is done next.
+        progress: callback that receives a description of each next stage.
 
     Raises:
         QuorateError: if the model can't be cut, there are too few test data, or the objective is "energy" and the power
@@ -75,19 +75,19 @@ def make_plan(final: Final, tiers: Sequence[Tier], settings: Settings, progress:
     """
     if settings.objective == "energy" and not tiers[0].has_power:
         raise RecipeError(
-            f"energy needs the power of the tier `{tiers[0].name}`",
+            f"optimising energy needs the power of the tier `{tiers[0].name}`",
             "busy_watts = 6.0, idle_watts = 2.0 and radio_watts = 3.0 in its [[tier]]",
         )
     if len(final.task.test) < 2:
         raise DataError(
             "a placed model is tried on test data, and the run's task has none", "give the task `test` data"
         )
-    progress("the costs of the model's units")
+    progress("measuring the costs of the model's units")
     return _Planner(final, units_of(final), tiers, settings, progress).plan()
 
 
 class _Planner:
-    """The search; answers of the model are computed once for each codec and cut."""
+    """Searches over tiers, codecs and early exits; the model is evaluated once for each codec and cut."""
 
     def __init__(
         self, final: Final, units: ModelUnits, tiers: Sequence[Tier], settings: Settings, progress: Progress
@@ -112,7 +112,7 @@ class _Planner:
             self._train_exits(timed)
 
     def plan(self) -> Plan:
-        """Return the plan."""
+        """Run the search, and return the best option together with its alternatives."""
         options = sorted(self._options(), key=self._value)
         best = self._first_accurate(options)
         without = self._first_accurate([option for option in options if not option.exits])
@@ -126,7 +126,7 @@ class _Planner:
         if best.exits:
             alternatives["without early exits"] = without
         if self._classes:
-            self._progress("the accuracy on other data")
+            self._progress("measuring the accuracy on held-out data")
             best = self._reported(best)
             alternatives = {name: self._reported(option) for name, option in alternatives.items()}
         return Plan(self._settings.objective, self._tiers, self._units.names, best, alternatives, self._heads)
@@ -161,6 +161,9 @@ class _Planner:
     # Costs
 
     def _costs(self, codec: str | None, after: Sequence[str] = (), shares: Sequence[float] = ()) -> Costs:
+        """Return the `Costs` for a codec, with early exits `after` some units at which `shares` of the samples
+        leave.
+        """
         leaving, inside, reaching = dict(zip(after, shares, strict=True)), 1.0, list[float]()
         for name in self._units.names:
             reaching.append(inside)
@@ -172,7 +175,9 @@ class _Planner:
         return Costs(self._tiers, computing, self._sent[codec], self._coding[codec], reaching)
 
     def _options(self) -> Iterator[Option]:
-        """Yield the best tiers for each codec and each choice of exits, by the shares that leave without a codec."""
+        """Yield the best placement for each codec and set of exits, using exit rates that were measured without a
+        codec.
+        """
         before = self._answers(None, ()) if self._heads else None
         for count in range(len(self._heads) + 1):
             for after in combinations(self._heads, count):
@@ -192,6 +197,9 @@ class _Planner:
     # Accuracy
 
     def _answers(self, codec: str | None, sent: tuple[int, ...], others: bool = False) -> Answers:
+        """Return the cached results of the model with a codec and cuts: on validation data, or held-out data if
+        `others`.
+        """
         key = (codec if sent else None, sent if codec else (), others)
         if key not in self._known:
             chosen = self._others if others else self._validation
@@ -203,10 +211,10 @@ class _Planner:
         return self._known[key]
 
     def _first_accurate(self, options: Sequence[Option]) -> Option:
-        """Return the best of some options whose accuracy is high enough, among them one without codec and exits.
+        """Return the best option that keeps enough accuracy; `options` must include one without codec and exits.
 
         Args:
-            options: the best first, as far as it is known.
+            options: the candidates, sorted by their estimated objective, best first.
         """
         best: Option | None = None
         for option in options:
@@ -219,10 +227,16 @@ class _Planner:
         return best
 
     def _tried(self, option: Option) -> Option | None:
-        """Return an option with the threshold that it needs; None if it loses too much accuracy."""
+        """Evaluate an option and return it with the exit threshold that it needs; None if it loses too much
+        accuracy.
+        """
         if not option.exits and (option.codec is None or not option.sent):
             return option
-        self._progress(f"the accuracy with codec {option.codec}" if option.codec else "the accuracy with early exits")
+        self._progress(
+            f"measuring the accuracy with codec {option.codec}"
+            if option.codec
+            else "measuring the accuracy with early exits"
+        )
         before, after = self._answers(None, ()).right, self._answers(option.codec, option.sent)
         if not option.exits:
             return option if loss(before, after.right) <= self._settings.most_loss else None
@@ -236,6 +250,7 @@ class _Planner:
         return replace(option, threshold=threshold, shares=tuple(shares), forecast=forecast)
 
     def _reported(self, option: Option) -> Option:
+        """Return the option with its accuracy on the held-out half of the test data."""
         right, _ = self._answers(option.codec, option.sent, others=True).leaving(option.exits, option.threshold)
         return replace(option, accuracy=float(right.mean()))
 
@@ -253,7 +268,7 @@ def _classes(final: Final) -> tuple[int, bool]:
 
 
 def _candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
-    """Return units after which an exit is worth a try: the one with the smallest output in each third of the time."""
+    """Return the units to try an exit after: the one with the smallest output in each third of the compute time."""
     total, passed, found = sum(seconds), 0.0, dict[int, int]()
     for unit, its in enumerate(seconds[:-1]):
         passed += its
@@ -264,7 +279,7 @@ def _candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
 
 
 def _coding(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
-    """Return what it takes to encode and decode each unit's input."""
+    """Return the `Work` of encoding and decoding each unit's input."""
     if isinstance(exchange.codec, Identity):
         return [Work(0.0)] * len(units.names)
     return [

@@ -46,14 +46,14 @@ from quorate.runs.federation.rank_recorders import NoRecorder
 from quorate.serving.prediction_protocols import PredictionProtocol
 
 ROLES = ("the client with the inputs", "the first server", "the second server", "the model's owner")
-"""By number of the client, in the three-party protocol."""
+"""The role of each client in the three-party protocol, by client number."""
 _TWO, _THREE = PredictionProtocol.TWO_PARTY, PredictionProtocol.THREE_PARTY
 _NOTHING = sha256().hexdigest()  # in place of a trained model's hash
 _PURPOSES = {
     _THREE: {"private_prediction": sha256(b"1").hexdigest()},
     _TWO: {"private_prediction": sha256(b"two-party 2").hexdigest()},
 }
-"""What participants must agree on, in place of a recipe's hashes."""
+"""The configuration hash that participants must agree on for each protocol, in place of a recipe's hashes."""
 _EXIT_SECONDS = 5.0  # for the thread of a failed prediction to end
 _AGAIN = "start the relay and all participants again"
 
@@ -89,7 +89,7 @@ async def relay_once(
     """Relay the messages of one private prediction; see `relay`.
 
     Args:
-        on_listening: is called with the port.
+        on_listening: callback that receives the port once the relay listens.
     """
     known = len(identity.registry.clients)
     protocol = protocol or (_TWO if known <= _TWO.ranks else _THREE)
@@ -129,7 +129,7 @@ def take_part(
     """Take part in a private prediction, in the role that a client's number gives it.
 
     Args:
-        bundle: the client's.
+        bundle: path of the client's certificate bundle.
         given: the owner's model, or the client's inputs (n, ...) or their encoder; None for a server.
         give_up: seconds without contact with the relay after which to stop; None: never.
         protocol: The protocol, which the relay and all participants must agree on.
@@ -170,6 +170,7 @@ async def participate(
             raise
 
     def work(participation: Participation) -> Finished:
+        """Run this participant's side of the protocol in the program thread, and store its outcome."""
         torch.set_num_threads(1)
         endpoint, began = participation.endpoint, time.monotonic()
         node = RelayNode(
@@ -201,7 +202,7 @@ async def participate(
 
 
 def require_role(number: int, given: Offer | Tensor | Encoder | None, protocol: PredictionProtocol = _THREE) -> None:
-    """Refuse a participant that brings something else than its role needs.
+    """Raise unless a participant provides what its role needs: inputs, a model, or nothing.
 
     Raises:
         RunError: with the role, and what to type.
@@ -209,7 +210,7 @@ def require_role(number: int, given: Offer | Tensor | Encoder | None, protocol: 
     last = protocol.ranks - 1
     needed = {CLIENT: (Tensor, "--inputs FILE"), last: (Offer, "--model RUN")}
     if number > last:
-        raise RunError(f"client {number} has no role in a {protocol} prediction, which clients 0 to {last} have")
+        raise RunError(f"client {number} has no role in a {protocol} prediction; only clients 0 to {last} have one")
     kind, option = needed.get(number, (type(None), "neither --inputs nor --model"))
     if not (isinstance(given, kind) or (number == CLIENT and callable(given))):
         if number == 1 and protocol is _THREE and isinstance(given, Offer):

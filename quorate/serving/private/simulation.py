@@ -1,4 +1,6 @@
-"""Private predictions with a run's model, simulated: classes, and what they cost on given machines and links."""
+"""Simulates private prediction with a run's model: the predicted classes, and their cost on given machines and
+links.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from quorate.runs.final_model import Final
 from quorate.serving.prediction_protocols import PredictionProtocol
 from quorate.tasks import logits
 
-_NUMBERS = 1 << 20  # of the largest layer, computed together: they need some hundred MB
+_NUMBERS = 1 << 20  # elements of the largest layer's output in a batch; they need a few hundred MB
 _MOST = 1000
 _MOST_CHANGED = 0.01  # the share of test inputs whose class rounding may change
 _MOST_DEFAULT_BYTES = 100 * 10**9  # of a two-party simulation that was not asked for by name: about half an hour
@@ -39,10 +41,11 @@ class Simulated:
 
     Args:
         classes: (n,), as the client learns them.
-        seconds: virtual ones until the client has them all, with the computing times of this machine.
-        sent_bytes: by all ranks.
-        dealt_bytes: of these, by the model's owner: before inputs are known. 0 between two parties.
-        rounds: between the servers, or between the two parties, for each batch.
+        seconds: virtual seconds until the client has all classes, with the computing times of this machine.
+        sent_bytes: bytes sent by all ranks.
+        dealt_bytes: the part of `sent_bytes` that the model's owner sends before the inputs are known; 0 for two
+            parties.
+        rounds: communication rounds for each batch, between the servers or between the two parties.
         batch: inputs in a batch.
         protocol: The protocol that was simulated.
     """
@@ -61,7 +64,7 @@ class Simulated:
         return {name: getattr(self, name) for name in names}
 
     def summary(self) -> list[str]:
-        """Return the costs in words."""
+        """Return the costs as lines of text."""
         if self.protocol is PredictionProtocol.TWO_PARTY:
             return [
                 f"simulated with a client and the model's owner: {self.seconds:.3f} virtual seconds,"
@@ -73,7 +76,7 @@ class Simulated:
         return [
             f"simulated with a client, two servers and the model's owner: {self.seconds:.3f} virtual seconds,"
             f" {self.rounds} rounds per batch of {self.batch}",
-            f"{size(online)} sent for the inputs, {size(self.dealt_bytes)} before by the owner",
+            f"{size(online)} sent for the inputs, {size(self.dealt_bytes)} sent in advance by the owner",
         ]
 
 
@@ -151,13 +154,13 @@ def find_two_party_obstacle(offered: Offer, x: Tensor, cluster: Cluster | None) 
 
 
 def _measured(cluster: Cluster) -> Cluster:
-    """Return the links of a cluster, and machines that compute as fast as this one."""
+    """Return a copy of a cluster with the same links, no events, and machines that compute as fast as this one."""
     nodes = tuple(each.model_copy(update={"seconds_per_sample": None}) for each in cluster.node)
     return cluster.model_copy(update={"seconds_per_sample": "measured", "node": nodes, "event": ()})
 
 
 def offer(final: Final) -> Offer:
-    """Return a run's model as its owner offers it.
+    """Check that a run's model suits private prediction, and return it as the owner's `Offer`.
 
     Raises:
         RunError: naming a layer that is not supported, or that computes too large numbers; or if the test data
@@ -179,12 +182,12 @@ def offer(final: Final) -> Offer:
 
 @torch.no_grad()
 def require_binary_classifier(final: Final) -> None:
-    """Refuse a model unless it has a single output that decides between two classes.
+    """Raise unless the model has a single output that decides between two classes.
 
     The labels must be 0 and 1, or -1 and 1. Without a final `Sigmoid`, the loss must treat the output as a logit.
 
     Raises:
-        RunError: if the model predicts numbers.
+        RunError: if it is a regression model.
     """
     x, y = next(iter(final.task.test.batches(_MOST)))
     labels, outputs = set(y.unique().tolist()), logits(final.module(x.clone()))
@@ -198,13 +201,13 @@ def require_binary_classifier(final: Final) -> None:
             is_binary = False
     if not is_binary:
         raise RunError(
-            "private prediction is for models that tell classes apart, and this one predicts numbers",
+            "private prediction is for classifiers, and this model predicts numbers",
             "one output for each class, with integer labels; or one logit, with the labels 0 and 1, or -1 and 1",
         )
 
 
 def require_test_data(final: Final) -> None:
-    """Refuse a run whose test data are missing.
+    """Raise if a run's test data are missing.
 
     Raises:
         RunError: naming the option for their folder.
@@ -212,13 +215,13 @@ def require_test_data(final: Final) -> None:
     if not len(final.task.test):
         raise RunError(
             f"private prediction first checks the model on its test data, and those of `{final.run}` are missing",
-            "--data FOLDER, with the files of the training; a table needs `test` above 0, or `test_file`",
+            "--data FOLDER, with the files of the training run; a table needs `test` above 0, or `test_file`",
         )
 
 
 @torch.no_grad()
 def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
-    """Compare a model's classes with those of its layers in fixed-point numbers, which a client can't do.
+    """Check that fixed-point rounding keeps the model's predicted classes, which a client can't check itself.
 
     Warns if a few differ.
 
@@ -247,10 +250,10 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
 
 @torch.no_grad()
 def batch_size(model: nn.Module, x: Tensor) -> int:
-    """Return how many inputs are computed together, so that they fit into memory.
+    """Return how many inputs to compute together so that they fit into memory, and check the activations' range.
 
     Args:
-        x: some inputs (n, ...), on which the size of the model's numbers is checked, too.
+        x: sample inputs (n, ...), on which the magnitude of each layer's outputs is checked.
 
     Raises:
         RunError: naming a layer whose outputs are too large for fixed-point numbers.

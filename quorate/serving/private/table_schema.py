@@ -99,7 +99,7 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
     except ValidationError as error:
         raise DataError(
             f"the model's owner has sent an invalid description of columns: {error.errors()[0]['msg'][:200]}",
-            "use the same version on all",
+            "use the same version of quorate on all machines",
         ) from None
     settings = read_site_file(path.parent / SITE) or schema.settings
 
@@ -113,10 +113,12 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
 
 
 def require_labels(rows: NewRows, classes: Tensor) -> None:
-    """Refuse predicted classes (n,) for which the owner's schema has no label.
+    """Raise if a predicted class (n,) has no label in the owner's schema.
 
     Raises:
         RunError: naming the class.
     """
     if rows.classes is not None and int(classes.max()) >= len(rows.classes):
-        raise RunError(f"the model predicts class {int(classes.max())}, but its owner has named {len(rows.classes)}")
+        raise RunError(
+            f"the model predicts class {int(classes.max())}, but its owner has named only {len(rows.classes)} classes"
+        )

@@ -1,6 +1,6 @@
-"""Activations as messages between tiers: tensors of floating point by a codec, all others as they are.
+"""Encodes activations as messages between tiers: floating-point tensors with a codec, all others unchanged.
 
-What a codec draws at random depends on nothing but the run's seed, so that equal inputs have equal answers.
+A codec's random draws depend only on the run's seed, so that equal inputs get equal answers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quorate.training.activations import Activations
 
 
 def find_codec(name: str | None) -> Codec:
-    """Return a codec with its default settings; the name may be another machine's, so only Quorate's own are found.
+    """Return a codec with default settings; only built-in codecs are found, as the name may come from another machine.
 
     Raises:
         RecipeError: if there is none of that name, or it is not for activations.
@@ -42,11 +42,11 @@ def find_codec(name: str | None) -> Codec:
 
 
 class ActivationCodec:
-    """Encodes activations, and decodes them, each sample by itself: its answer does not depend on the others.
+    """Encodes and decodes activations sample by sample, so that a sample's answer does not depend on its batch.
 
     Args:
-        name: the codec's; None sends the tensors as they are.
-        seed: the run's.
+        name: the codec's name; None sends the tensors unchanged.
+        seed: the run's seed.
     """
 
     def __init__(self, name: str | None, seed: int) -> None:
@@ -54,14 +54,17 @@ class ActivationCodec:
         self._context = StepContext(0, 0, 2, Rand(seed).fold("activations"))
 
     def _encodes(self, tensor: Tensor, samples: int) -> bool:
+        """Return whether the codec applies to a tensor: it is floating-point, and divides evenly into `samples`
+        rows.
+        """
         divisible = tensor.numel() > 0 and tensor.numel() % samples == 0
         return self.name is not None and tensor.is_floating_point() and divisible
 
     def encode(self, activations: Sequence[Tensor], samples: int) -> dict[str, Message]:
-        """Return a message for each tensor, whose tensors have one row for each sample.
+        """Encode each activation tensor as a message, whose tensors have one row for each sample.
 
         Raises:
-            QuorateError: if an entry is not finite.
+            QuorateError: if an element is not finite.
         """
         return {_name(i): self._encode(tensor, samples) for i, tensor in enumerate(activations)}
 
@@ -73,20 +76,23 @@ class ActivationCodec:
         return tuple(map(torch.stack, zip(*encoded, strict=True)))
 
     def emits(self, like: Sequence[Tensor], samples: int) -> dict[str, Message]:
-        """Return tensors of the shapes and dtypes that are sent for activations like these, which have no memory."""
+        """Return meta tensors with the shapes and dtypes of the messages that `encode` makes of activations like
+        these.
+        """
         return {_name(i): self._emits(tensor, samples) for i, tensor in enumerate(like)}
 
     def _emits(self, like: Tensor, samples: int) -> Message:
+        """Return the template of the message for one activation tensor."""
         if not self._encodes(like, samples):
             return (like,)
         row = torch.empty(like.numel() // samples, dtype=like.dtype)
         return tuple(each.to("meta").expand(samples, *each.shape) for each in self._exchange.emits(row))
 
     def decode(self, messages: Mapping[str, Message], like: Sequence[Tensor], samples: int) -> Activations:
-        """Return the activations of messages that are as `emits` says.
+        """Decode messages, shaped as `emits` describes, into activations like `like`.
 
         Raises:
-            QuorateError: if one is no message of the codec.
+            QuorateError: if a message is not valid for the codec.
         """
         found = tuple(self._decode(messages[_name(i)], tensor, samples) for i, tensor in enumerate(like))
         return found[0] if len(found) == 1 else found

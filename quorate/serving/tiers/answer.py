@@ -1,4 +1,4 @@
-"""What a prediction returns, wherever it was computed."""
+"""The result of a prediction, on whichever tier it was computed."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ class Answer(NamedTuple):
 
 
 def joined(places: Sequence[str]) -> str:
-    """Return the different places of some samples as one text."""
+    """Return the distinct names of the tiers that computed some samples, sorted and joined by " + "."""
     return " + ".join(sorted(set(places)))

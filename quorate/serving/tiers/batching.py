@@ -24,10 +24,11 @@ class Busy(RunError):
 
 
 class BatchSettings(NamedTuple):
-    """How requests are joined.
+    """Settings for how requests are combined into batches.
 
     Args:
-        samples: in a batch, at most; a larger request is a batch of its own. 1: each request is computed alone.
+        samples: maximum samples in a batch; a larger request is a batch of its own. With 1, each request is computed
+            alone.
         wait: seconds that a request may wait for others.
         queue: requests that may wait, at most.
         workers: batches that are computed at the same time.
@@ -60,14 +61,14 @@ class Batcher(Generic[T, R]):
         self._threads = [start_thread(self._work, f"batch worker {number}") for number in range(settings.workers)]
 
     def waiting(self) -> int:
-        """Return the number of requests that wait."""
+        """Return the number of queued requests."""
         return len(self._queue)
 
     def submit(self, item: T, size: int = 1) -> Future[R]:
-        """Queue a request.
+        """Queue a request, and return a future for its result.
 
         Args:
-            size: its number of samples.
+            size: number of samples in the request.
 
         Raises:
             Busy: if the queue is full.
@@ -84,7 +85,7 @@ class Batcher(Generic[T, R]):
         return future
 
     def close(self) -> None:
-        """Compute what is waiting, and end the threads."""
+        """Compute the queued requests, and stop the threads."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -92,13 +93,14 @@ class Batcher(Generic[T, R]):
             thread.join()
 
     def _work(self) -> None:
+        """Compute batches from the queue, skipping cancelled requests, until the batcher is closed."""
         while batch := self._next():
             live = [each for each in batch if each.future.set_running_or_notify_cancel()]
             if live:
                 self._answer(live)
 
     def _next(self) -> list[_Waiting[T, R]]:
-        """Return the requests of the next batch; none after `close`."""
+        """Wait until a batch is full or its oldest request is due, and return it; [] once closed and empty."""
         with self._collecting, self._changed:
             while not self._queue and not self._closed:
                 self._changed.wait()
@@ -121,7 +123,9 @@ class Batcher(Generic[T, R]):
         return sum(each.size for each in self._queue)
 
     def _answer(self, batch: Sequence[_Waiting[T, R]]) -> None:
-        """Compute a batch; if it fails, each request alone, so that one does not fail for the fault of another."""
+        """Compute a batch and set its futures; if it fails, retry each request alone, so that only the faulty one
+        fails.
+        """
         try:
             results = self._compute([each.item for each in batch])
         except Exception as error:

@@ -11,12 +11,12 @@ _KEPT = 4096  # latest latencies of a place, of which quantiles are taken
 
 
 class PlaceStatistics(NamedTuple):
-    """The answers of one tier.
+    """The number and latency of the answers that one tier has computed.
 
     Args:
-        answers: their number.
+        answers: number of answers.
         p50: median of the latest latencies, in seconds; None without any.
-        p99: their 99th percentile.
+        p99: 99th percentile of the latest latencies, in seconds; None without any.
     """
 
     answers: int
@@ -25,13 +25,13 @@ class PlaceStatistics(NamedTuple):
 
 
 class ServingStatistics(NamedTuple):
-    """What a server has done since its start.
+    """A server's request counts and latencies since its start.
 
     Args:
-        requests: all, those refused and failed included.
-        busy: refused because the queue was full.
-        failed: answered by an error.
-        total: all answers.
+        requests: number of all requests, including refused and failed ones.
+        busy: number of requests that were refused because the queue was full.
+        failed: number of requests that were answered with an error.
+        total: statistics of all answers.
         places: answers by the tier that computed their last unit.
     """
 
@@ -42,7 +42,7 @@ class ServingStatistics(NamedTuple):
     places: Mapping[str, PlaceStatistics]
 
     def to_json(self) -> dict[str, Any]:
-        """Return the statistics as JSON holds them."""
+        """Return the statistics as JSON values."""
         places = {name: place._asdict() for name, place in self.places.items()}
         counts = {"requests": self.requests, "busy": self.busy, "failed": self.failed}
         return {**counts, **self.total._asdict(), "places": places}
@@ -58,7 +58,7 @@ class Latencies:
         self._all = deque[float](maxlen=_KEPT)
 
     def answered(self, place: str, seconds: float) -> None:
-        """Count an answer."""
+        """Record an answer's latency, and the tier that computed it."""
         with self._lock:
             self._answers += 1
             self._counts[place] += 1

@@ -1,4 +1,4 @@
-"""The connection to the next tier: a request either gets the one answer in time, or `Unavailable`.
+"""The connection to the next tier: a request either gets exactly one answer in time, or raises `Unavailable`.
 
 A broken connection is tried once more with the same id, under which the next tier keeps its answer. After that, and
 after a time-out, the link counts as down, and requests fail at once until a thread in the background reaches the tier
@@ -49,15 +49,15 @@ _MOST_BACKOFF = [("grpc.max_reconnect_backoff_ms", 2000)]
 
 
 class Unavailable(RunError):
-    """The next tier has not answered; nothing else went wrong."""
+    """The next tier has not answered, so this tier has to compute the result itself."""
 
 
 class LinkState(NamedTuple):
     """The state of a link.
 
     Args:
-        up: whether the next tier has answered last.
-        round_trip: seconds of an empty message and its answer, a moving average; None if there was none.
+        up: whether the next tier has answered the latest attempt.
+        round_trip: moving average of the seconds for a ping and its answer; None if there was none.
         problem: why the link is down; "" if it is up.
     """
 
@@ -70,11 +70,11 @@ class Link:
     """A connection to the next tier, which threads may share.
 
     Args:
-        identity: from the bundle; its addresses are tried in order.
+        identity: this tier's identity from the bundle; its addresses are tried in order.
         model: SHA-256 of the parameters.
         timeout: seconds after which a request fails.
         log: receives a line when the link breaks, and when it is back.
-        interval: seconds between two empty messages, which measure the round trip.
+        interval: seconds between two pings, which measure the round trip.
         limit: bytes of activations in a message; see `quorate.serving.tiers.protocol.activation_limit`.
     """
 
@@ -102,7 +102,7 @@ class Link:
         return self._state
 
     def open(self) -> None:
-        """Reach the next tier for the first time; if it can't be reached, attempts go on in the background.
+        """Connect to the next tier; if it can't be reached, attempts continue in the background.
 
         Raises:
             QuorateError: if it refuses this tier, or serves another model.
@@ -124,9 +124,9 @@ class Link:
         """Send activations to the next tier, and return its answer.
 
         Args:
-            start: the first unit that it computes.
-            codec: by which the messages are encoded.
-            output: a tensor like the expected one.
+            start: name of the first unit that the next tier computes.
+            codec: name of the codec with which the messages are encoded.
+            output: a tensor with the shape and dtype of the expected output.
 
         Raises:
             Unavailable: if there is no answer in time.
@@ -165,11 +165,14 @@ class Link:
             raise Unavailable(f"the next tier has sent {error.problem}") from error
 
     def _call(self, method: str, request: bytes, until: float) -> bytes:
+        """Call a gRPC method at the current address, with the deadline `until`, and return the raw reply."""
         call: Any = self._channels[self._current].unary_unary(f"/{SERVICE}/{method}")
         return bytes(call(request, timeout=max(0.001, until - time.monotonic())))
 
     def _failed(self, error: Any) -> Unavailable:
-        """Return what a failed call means, and take the link for down unless the next tier has answered."""
+        """Convert a failed call into `Unavailable`; mark the link as down if the tier is unreachable, late or
+        refuses.
+        """
         reason = _reason(error)
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and self._state.up:
             self._pause = min(_MOST_PAUSE, max(self._interval, 2 * self._pause))
@@ -179,6 +182,7 @@ class Link:
         return Unavailable(reason)
 
     def _set(self, state: LinkState) -> None:
+        """Replace the link's state, and log when the link goes down or comes back up."""
         with self._lock:
             before, self._state = self._state, state
         if before.up and not state.up and not self._stop.is_set():
@@ -192,7 +196,7 @@ class Link:
                 self._try_all()
 
     def _try_all(self, first: bool = False) -> None:
-        """Send an empty message to the current address, and if there is no answer to the others."""
+        """Ping the current address, then the others if it does not answer, and update the link's state."""
         reasons, foreign = list[str](), True
         for _ in self._channels:
             began = time.monotonic()
@@ -218,6 +222,7 @@ class Link:
             self._log(f"no connection to {reasons[0]}; until there is one, this tier computes everything itself")
 
     def _described(self, reply: bytes, seconds: float, first: bool) -> None:
+        """Check the model named in a ping's reply, and update the link's state and mean round trip."""
         header, _ = unframe(reply, (Description,))
         assert isinstance(header, Description)
         problem = require_model(header.model, self._model)

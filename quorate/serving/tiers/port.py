@@ -1,7 +1,7 @@
 """The port at which a tier computes units for the tiers before it: gRPC over mutual TLS.
 
-Each answer is kept for a moment under its request's id, so that a request that is sent again, after the connection
-broke, is not computed again.
+Each answer is cached briefly under its request's id, so that a request that is resent after a broken connection is not
+computed twice.
 """
 
 from __future__ import annotations
@@ -57,13 +57,15 @@ class _Task(NamedTuple):
 
 
 class RecentAnswers:
-    """The answers of the latest requests, and those that are being computed, by client and id."""
+    """A bounded cache of the latest answers, finished or in progress, by client and request id."""
 
     def __init__(self) -> None:
         self._lock, self._held = threading.Lock(), OrderedDict[tuple[int, str], Future[Answer]]()
 
     def get(self, key: tuple[int, str], compute: Callable[[], Future[Answer]]) -> Future[Answer]:
-        """Return the answer to a request, which is computed if this is the first attempt."""
+        """Return the cached future for a request, or call `compute` and cache its future if this is the first
+        attempt.
+        """
         with self._lock:
             if key not in self._held:
                 self._held[key] = compute()
@@ -75,18 +77,19 @@ class RecentAnswers:
 
 
 def _bytes(future: Future[Answer]) -> int:
-    """Return the size of an answer; 0 if there is none yet."""
+    """Return the size in bytes of a finished answer's output; 0 if it is pending or has failed."""
     done = future.done() and not future.cancelled() and future.exception() is None
     return size_of(future.result().output) if done else 0
 
 
 class TierPort:
-    """Answers the tiers before this one.
+    """The gRPC service through which a tier answers requests from the tiers before it.
 
     Args:
         model: SHA-256 of the parameters.
-        seed: the run's.
-        settings: of the queue; requests are computed one by one, so that nobody's answer depends on others' requests.
+        seed: the run's seed.
+        settings: queue settings; requests are computed one by one, so that no answer depends on other clients'
+            requests.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class TierPort:
         """Listen at HOST:PORT while the context lasts, and yield the port; port 0 takes a free one.
 
         Raises:
-            RunError: if that is not possible.
+            RunError: if the server can't listen at the address.
         """
         methods = {
             PREDICT: grpc.unary_unary_rpc_method_handler(self._predict),
@@ -127,7 +130,7 @@ class TierPort:
             self.batcher.close()
 
     def _client(self, context: Any) -> int:
-        """Return the number of the client that calls, or end the call."""
+        """Return the calling client's number; abort the call if its certificate is not accepted."""
         certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
         try:
             return self._identity.authenticate_client(certificate)[0]
@@ -136,10 +139,12 @@ class TierPort:
             raise
 
     def _describe(self, _: bytes, context: Any) -> bytes:
+        """Answer a ping with this tier's name and its model's digest; gRPC calls this."""
         self._client(context)
         return frame(Description(place=self._tier.name, model=self._model))
 
     def _predict(self, data: bytes, context: Any) -> bytes:
+        """Compute the remaining units for the received activations, and return the framed answer; gRPC calls this."""
         client, began = self._client(context), time.monotonic()
         try:
             header, content = unframe(data, (ActivationsHeader,))
@@ -164,7 +169,7 @@ class TierPort:
         return pack(AnswerHeader(id=header.id, places=places, tensors=()), output_of(output))
 
     def _submitted(self, header: ActivationsHeader, content: memoryview) -> Future[Answer]:
-        """Check and decode activations, and queue them."""
+        """Validate and decode a request's activations, queue them, and return the future for the answer."""
         units = self._tier.units
         start, codec = units.index(header.start), self._codec(header.codec)
         like = units.like(header.samples, start)

@@ -23,30 +23,30 @@ from quorate.training.inference_units import InferenceUnits
 SERVICE = "quorate.Serving"
 PREDICT, DESCRIBE = "Predict", "Describe"
 MAX_SAMPLES = 4096
-"""In one message."""
+"""The maximum number of samples in one message."""
 
 
 CALLS = 64
-"""Calls that a tier answers at a time, at most."""
+"""The maximum number of calls that a tier answers concurrently."""
 _LIMIT, _ROOM = 1 << 28, 1 << 21  # bytes of activations; and of a header
 _MOST = (1 << 31) - 1  # bytes of a message of gRPC
 _SAMPLES = 64  # that a message can hold, whatever the model
 
 
 def activation_limit(units: InferenceUnits) -> int:
-    """Return the bytes of activations that a message may hold, the same on all tiers of a model.
+    """Return the maximum bytes of activations in one message, which is the same on all tiers of a model.
 
-    It has room for 64 samples wherever the model is cut, and for 256 MiB.
+    The limit is at least 256 MiB, and leaves room for 64 samples wherever the model is cut.
     """
     largest = max(size_of(units.like(_SAMPLES, start)) for start in range(len(units.names) + 1))
     return min(max(_LIMIT, largest), _MOST - _ROOM)
 
 
 def channel_options(limit: int = _LIMIT) -> list[tuple[str, int | str]]:
-    """Return gRPC's options of the connection between two tiers, for either side.
+    """Return the gRPC options for the connection between two tiers, for either side.
 
-    A federation's client has one stream. With its low limit of streams, gRPC refuses a call now and then that begins
-    while the end of another one is on its way.
+    The stream limit is raised above that of a federation's client, which needs only one stream: with a low limit, gRPC
+    occasionally refuses a call that begins while the end of another is still in transit.
 
     Args:
         limit: see `activation_limit`.
@@ -56,13 +56,13 @@ def channel_options(limit: int = _LIMIT) -> list[tuple[str, int | str]]:
 
 
 class ActivationsHeader(MessageHeader):
-    """Activations whose remaining units the receiver computes.
+    """The header of a request with activations, for which the receiver computes the remaining units.
 
     Args:
-        id: the same in each attempt to send them.
+        id: the request's id, which is the same in each attempt to send it.
         model: SHA-256 of the parameters.
         start: the first unit to compute.
-        codec: of the activations; None: as they are.
+        codec: name of the codec that has encoded the activations; None if they are unencoded.
     """
 
     kind = "activate"
@@ -75,7 +75,7 @@ class ActivationsHeader(MessageHeader):
 
 
 class AnswerHeader(MessageHeader):
-    """The model's output.
+    """The header of a reply that carries the model's output.
 
     Args:
         places: where each sample's answer was computed.
@@ -88,7 +88,7 @@ class AnswerHeader(MessageHeader):
 
 
 class Description(MessageHeader):
-    """What a tier serves; without bytes after it.
+    """A tier's reply to a ping: its name, and the model that it serves. No bytes follow.
 
     Args:
         model: SHA-256 of the parameters.
@@ -100,19 +100,19 @@ class Description(MessageHeader):
 
 
 def pack(header: MessageHeader, messages: Mapping[str, Message]) -> bytes:
-    """Return a header with `tensors`, and the tensors, as bytes."""
+    """Serialize a header and tensors as one message; the header's `tensors` field is filled in."""
     blob = Blob(messages, MAX_CHUNK)
     return frame(header.model_copy(update={"tensors": blob.specs}), *blob.pieces(0, blob.bytes))
 
 
 def unpack(specs: Specs, content: memoryview, limits: Mapping[str, Message]) -> dict[str, Message]:
-    """Return received tensors.
+    """Validate received tensors against the expected shapes and dtypes, and deserialize them.
 
     Args:
         limits: tensors of the expected shapes and dtypes; see `mismatch`.
 
     Raises:
-        MalformedMessage: if they are not like these.
+        MalformedMessage: if they don't match `limits`.
     """
     problem = mismatch(specs, limits)
     if problem is None and byte_ranges(specs)[1] != len(content):
@@ -134,7 +134,7 @@ def output_of(output: Tensor) -> dict[str, Message]:
 
 
 def require_model(ours: str, theirs: str) -> str | None:
-    """Return why two tiers can't share a model; None if they can."""
+    """Return an error text if the model digests of two tiers differ, else None."""
     if ours == theirs:
         return None
     return f"this tier serves the model {ours[:12]}, not {theirs[:12]}: copy the same run's folder to both machines"

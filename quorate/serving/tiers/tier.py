@@ -33,13 +33,13 @@ _AGAIN = 2.0  # seconds after which the slower way is measured again
 
 
 class _Pace:
-    """Which of two ways to compute the rest has been faster lately: "next" or "own"."""
+    """Tracks whether the next tier ("next") or this tier ("own") has lately computed the remaining units faster."""
 
     def __init__(self) -> None:
         self._lock, self._mean, self._since = threading.Lock(), dict[str, float](), dict[str, float]()
 
     def choose(self) -> str:
-        """Return the faster way, or one that was not measured for a while."""
+        """Return the faster option, "next" or "own", or one that has not been timed for a while."""
         with self._lock:
             now = time.monotonic()
             for way in ("next", "own"):
@@ -49,7 +49,7 @@ class _Pace:
             return min(self._mean, key=self._mean.__getitem__, default="next")
 
     def measured(self, way: str, seconds: float) -> None:
-        """Record how long a way took."""
+        """Update the moving average of the seconds that an option ("next" or "own") takes."""
         with self._lock:
             mean = self._mean.get(way, seconds)
             self._mean[way], self._since[way] = mean + _SMOOTHING * (seconds - mean), time.monotonic()
@@ -61,7 +61,7 @@ class NextTier:
 
     Args:
         cut: number of the first unit that the next tier computes.
-        fastest: let it compute only while that is faster than to compute everything here.
+        fastest: use the next tier only while that is faster than computing everything here.
     """
 
     link: Link
@@ -71,12 +71,12 @@ class NextTier:
 
 
 class EarlyExit(NamedTuple):
-    """A classifier that answers for the rest of the model if it is sure enough.
+    """A classifier that answers in place of the rest of the model if it is confident enough.
 
     Args:
         after: number of the unit whose output it takes.
         classify: returns logits (n, classes).
-        threshold: the least probability of the most likely class.
+        threshold: the minimum probability of the most likely class at which a sample leaves.
     """
 
     after: int
@@ -85,12 +85,12 @@ class EarlyExit(NamedTuple):
 
 
 class Tier:
-    """Computes a model's output from activations on.
+    """Computes a model's output from intermediate activations, locally or with the help of the next tier.
 
     Args:
         name: "device", "edge" or "cloud".
-        following: None: this tier computes all units.
-        exits: on this tier, in their order.
+        following: the connection to the next tier; None if this tier computes all units.
+        exits: the early exits on this tier, in order.
         log: receives a line, once a minute at most, when this tier computes what was meant for the next one.
     """
 
@@ -106,7 +106,7 @@ class Tier:
         self._pace, self._log, self._told = _Pace(), log, -inf
 
     def compute(self, activations: Activations, start: int, samples: int) -> Answer:
-        """Compute the units from `start` on, here or also on the next tier.
+        """Compute the units from `start` onwards, with early exits, on this tier or partly on the next.
 
         Raises:
             RecipeError: if the model can't take these inputs.
@@ -124,7 +124,7 @@ class Tier:
         return self._rest(activations, start, samples)
 
     def _left(self, logits: Tensor, activations: Tensor, stay: Tensor, start: int) -> Answer:
-        """Return the answers of the samples that leave here, and of the others, which stay (n,) in the model."""
+        """Combine the exit's logits for samples that leave with the computed answers of those marked in `stay` (n,)."""
         places = [f"{self.name} (early exit)"] * len(stay)
         if stay.any():
             later = self.compute(activations[stay], start, int(stay.sum()))
@@ -134,6 +134,9 @@ class Tier:
         return Answer(logits, tuple(places))
 
     def _rest(self, activations: Activations, start: int, samples: int) -> Answer:
+        """Compute the units from `start`, handing over to the next tier at the cut, or locally if that fails or is
+        slower.
+        """
         following = self.following
         if following is not None:
             reached = max(start, following.cut)
@@ -154,7 +157,9 @@ class Tier:
         return Answer(output, (self.name,) * samples)
 
     def _tell(self, samples: int, following: NextTier, error: QuorateError) -> None:
-        """Log why some samples are computed here, unless the link has logged that it is down."""
+        """Log why samples are computed locally, at most once a minute, and not if the link is down, which it logs
+        itself.
+        """
         now = time.monotonic()
         if following.link.state.up and now - self._told > _QUIET:
             self._told = now

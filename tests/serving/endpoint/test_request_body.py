@@ -63,18 +63,18 @@ def test_whole_numbers_in_json_fit_either_kind_of_model():
         (b"", "can't be read"),
         (b"{", "can't be read"),
         (b"[" * 100_000, "can't be read"),
-        (b'{"y": 1}', "there is no `x`, but y"),
-        (b'{"x": "1"}', "no list of numbers"),
+        (b'{"y": 1}', "there is no `x`; found y"),
+        (b'{"x": "1"}', "not a list of numbers"),
         (b'{"x": [[1], [2, 3]]}', "can't be read"),
         (b'{"x": [[1, null]]}', "can't be read"),
         (b'{"x": [{"size": 5}]}', "can't be read"),
-        (b'{"x": [Infinity]}', "Infinity is no number of JSON"),
+        (b'{"x": [Infinity]}', "Infinity is not a valid JSON number"),
         (b'{"x": [1e999]}', "hold NaN, infinite"),
         (npy(np.float32(1)), "a single number"),
-        (npy(np.array([None]), allow_pickle=True), "holds no numbers"),
-        (npy(X.numpy())[:-1], "no array of shape"),
+        (npy(np.array([None]), allow_pickle=True), "is not numeric"),
+        (npy(X.numpy())[:-1], "do not match an array of shape"),
         (npz(x=np.zeros(1 << 20, np.float32)), "bytes, more than 4096"),
-        (save({"z": X}), "there is no `x`, but z"),
+        (save({"z": X}), "there is no `x`; found z"),
     ],
 )
 def test_a_bad_body_is_refused_with_the_reason(body, problem):
@@ -83,7 +83,7 @@ def test_a_bad_body_is_refused_with_the_reason(body, problem):
 
 
 def test_an_array_that_claims_to_be_huge_takes_no_memory():
-    with pytest.raises(DataError, match="no array of shape"):
+    with pytest.raises(DataError, match="do not match an array of shape"):
         read(npy(X.numpy()).replace(b"(2, 3)", b"(99999999999,)").replace(b" " * 8 + b"\n", b"\n", 1) + b" " * 8)
 
 

@@ -149,5 +149,5 @@ def test_a_machine_with_another_model_is_refused(net):
     with machines(net, Stage(0, 1, ["leader"]), Stage(1, 4, ["desk"])) as made:
         identity = ClientIdentity.load(net / "invitations" / "desk.json")
         identity.addresses = (f"localhost:{made.port}",)
-        with pytest.raises(RunError, match="another model"):
+        with pytest.raises(RunError, match="a different model"):
             Worker(identity, "1" * 64, model).run()

@@ -231,6 +231,6 @@ def test_tools_are_refused_if_the_template_has_none(client):
     openai = pytest.importorskip("openai")
     with pytest.raises(openai.BadRequestError, match="chat template has no tools"):
         client.chat.completions.create(model="m", messages=QUESTION, tools=TOOLS)
-    with pytest.raises(openai.BadRequestError, match="does not write calls of tools"):
+    with pytest.raises(openai.BadRequestError, match="does not write tool calls"):
         client.chat.completions.create(model="m", messages=[*QUESTION, {"role": "assistant", "tool_calls": TOOLS}])
     client.chat.completions.create(model="m", messages=QUESTION, tools=TOOLS, tool_choice="none", max_tokens=1)

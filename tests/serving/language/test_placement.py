@@ -49,7 +49,7 @@ def test_the_plan_of_a_run_says_who_may_be_lost(tmp_path):
         "laptop: block 0, embedding and output layer",
         "desk: blocks 1 to 2",
         "attic: no blocks",
-        "if desk is lost, attic goes on, which has its blocks, too",
+        "if desk is lost, attic takes over, since it also has its blocks",
     ]
     assert plan.read(run).units == ("blocks.0", "blocks.1", "blocks.2")
 

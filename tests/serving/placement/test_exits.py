@@ -36,7 +36,7 @@ def test_what_is_written_is_read(tmp_path):
 
 def test_a_damaged_exit_is_refused(tmp_path):
     path = tmp_path / "exit-1.safetensors"
-    with pytest.raises(DataError, match="is no early exit"):
+    with pytest.raises(DataError, match="is not a valid early exit"):
         exits.read(path)
     save_file({"weight": torch.zeros(3, 4), "bias": torch.zeros(2)}, path)
     with pytest.raises(DataError, match="its tensors don't fit"):

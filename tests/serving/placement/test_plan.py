@@ -43,7 +43,7 @@ def test_keys_of_later_releases_are_ignored(tmp_path):
 )
 def test_a_damaged_plan_is_refused(tmp_path, changed, problem):
     (tmp_path / "placement.json").write_text(json.dumps(PLACED.model_dump(mode="json") | changed))
-    with pytest.raises(DataError, match="is no placement of format 1") as error:
+    with pytest.raises(DataError, match="is not a placement of format 1") as error:
         plan.read(tmp_path)
     assert problem in str(error.value)
 

@@ -81,5 +81,5 @@ def test_an_invalid_schema_is_refused(folder):
     for text in (b"\xff", b"[" * 10_000, *(json.dumps({"features": each}).encode() for each in changes)):
         with pytest.raises(DataError, match="invalid description of columns"):
             read_table(table, text)
-    with pytest.raises(RunError, match="predicts class 2, but its owner has named 2"):
+    with pytest.raises(RunError, match="predicts class 2, but its owner has named only 2 classes"):
         require_labels(read_table(table, valid), torch.tensor([2]))

@@ -1,4 +1,4 @@
-"""Tasks whose models answer in a way of their own: a file with a task's name says how they are served and placed.
+"""Tasks whose models have their own serving API: a module named after the task says how to serve and place them.
 
 It holds `running(asked)`, a context manager that yields the model as it is being served, and `placed(run, tiers)`. The
 models of all other tasks answer POST /predict.
@@ -15,7 +15,7 @@ from quorate.runs import run_folder
 
 
 def of_run(run: Path) -> Any:
-    """Return the module of a run's task; None if there is none.
+    """Return the module with special serving code for a run's task; None if the task has none.
 
     Raises:
         QuorateError: if it is not a run folder.

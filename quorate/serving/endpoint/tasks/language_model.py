@@ -1,4 +1,4 @@
-"""Language models speak OpenAI's API, and are divided between their blocks."""
+"""Language models are served with OpenAI's API, and are split across machines between their blocks."""
 
 from __future__ import annotations
 
