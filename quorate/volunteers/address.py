@@ -1,4 +1,4 @@
-"""What volunteers type to join: HOST:PORT/CODE, where the code authenticates the server."""
+"""The address that volunteers type to join: HOST:PORT/CODE, where the code authenticates the server."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity import x509
 
 _DIGITS = 32  # hexadecimal ones, which are 128 bits
-_EXAMPLE = "quorate volunteer join train.example.org:9094/7d1f0c..., the whole line of the organiser"
+_EXAMPLE = "quorate volunteer join train.example.org:9094/7d1f0c..., the whole line that the organiser gave you"
 
 
 class JoinAddress(NamedTuple):
-    """Where a federation enrols volunteers.
+    """The address of a federation's enrolment port, and the code that authenticates it.
 
     Args:
         code: the first digits of the fingerprint of its certificate authority.
@@ -47,5 +47,5 @@ def parse(text: str) -> JoinAddress:
 
 
 def code_of(authority: bytes) -> str:
-    """Return the code of a certificate authority, whose certificate is given as PEM."""
+    """Return the join code of a certificate authority, given as PEM: the first digits of its fingerprint."""
     return x509.fingerprint(authority, "the authority's certificate")[:_DIGITS]

@@ -1,7 +1,7 @@
-"""A volunteer's machine: it joins by HOST:PORT/CODE, gets what it lacks, and trains until the run ends.
+"""A volunteer's machine: it joins with HOST:PORT/CODE, downloads what it lacks, and trains until the run ends.
 
-It opens two connections, each a client of its own, on one copy of the task. While one of them receives or sends, the
-other one computes, so that the processor never waits for the link.
+It opens two connections, each a separate client, that share one copy of the task. While one of them receives or sends,
+the other computes, so that the processor never waits for the link.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ _REPORT_SECONDS = 30.0  # between two lines on the contribution, and on a downlo
 
 @dataclass(frozen=True)
 class VolunteerSettings:
-    """What a volunteer decides.
+    """The settings that a volunteer chooses.
 
     Args:
         home: folder for keys, data and state; the next `join` with it continues as the same volunteer.
-        name: in the public table; "": the server chooses one.
+        name: the volunteer's name in the public table; "" lets the server choose one.
         recipe: the volunteer's own copy of the recipe, which may name code; None: the server's, which may not.
         data: the volunteer's own copy of the data; None: it is downloaded.
-        disk: bytes of data that may be downloaded.
-        threads: for computing.
+        disk: maximum bytes of data that may be downloaded.
+        threads: number of threads for computing.
         connections: 1 or 2; one needs less memory, and waits while it receives and sends.
     """
 
@@ -66,12 +66,12 @@ class VolunteerSettings:
 
 @dataclass
 class Contribution:
-    """What the server has accepted from a volunteer, and how much of its time it computed.
+    """The samples and updates that the server has accepted from a volunteer, and the time that it spent computing.
 
     Args:
-        samples: since it first joined.
-        updates: since this start.
-        computed: seconds that it computed since this start.
+        samples: accepted samples since the volunteer first joined.
+        updates: accepted updates since this process started.
+        computed: seconds spent computing since this process started.
         began: when it began to compute, in seconds of `time.monotonic`; None before that.
         ended: when it last ended computing.
     """
@@ -84,7 +84,7 @@ class Contribution:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Count the time in this context as that of computing."""
+        """Count the time spent in this context as computing time."""
         start = time.monotonic()
         self.began = start if self.began is None else self.began
         try:
@@ -103,11 +103,11 @@ class Contribution:
 def join(
     address: JoinAddress, settings: VolunteerSettings, contribution: Contribution, log: Log = log_to_stderr
 ) -> dict[str, float | None]:
-    """Train with others until the run is finished, and return the measures of the final model.
+    """Join a federation as a volunteer, train until the run is finished, and return the final model's metrics.
 
     Args:
-        contribution: is updated with each accepted update, so that it is known after an interruption, too.
-        log: is called with each event, as a line of text.
+        contribution: record that is updated with each accepted update, so that it is known after an interruption too.
+        log: callback that receives each event as a line of text.
 
     Raises:
         QuorateError: if the server can't be reached or is another one, its recipe or data are not acceptable, or it has
@@ -125,7 +125,7 @@ def join(
     with _alone(home), private_folder(home):
         recipe = _recipe(offer, settings, home)
         log(f"joining `{offer.name}` at {address.host}: task `{recipe.tables['task']['name']}`, {_threads(settings)}")
-        log("sent are updates of the model only; Ctrl-C leaves, and the same command continues")
+        log("only model updates are sent; Ctrl-C leaves, and the same command continues")
         data = _data(enrolment, offer, settings, home, log)
         torch.set_num_threads(settings.threads)
         training = partitioned_training(recipe, data, recipe.workers)
@@ -141,20 +141,20 @@ def join(
             except ClientRejected:
                 rejected = 1 if contribution.updates > before else rejected + 1
                 if rejected > 1 or all(_is_known(enrolment, identity.cert).valid for identity in identities):
-                    raise  # else others got its places while it was away: it enrols again
+                    raise  # otherwise its client numbers were reassigned while it was away, so it enrols again
 
 
 def _require_version(offer: messages.Offer) -> None:
     if (offer.protocol, offer.training_protocol) != (messages.PROTOCOL, TRAINING_PROTOCOL):
         raise RunError(
-            f"the server speaks another protocol: it runs quorate {offer.quorate[:40]}, and this is {VERSION}",
+            f"the server uses a different protocol: it runs quorate {offer.quorate[:40]}, and this is {VERSION}",
             f"in a clone of quorate {offer.quorate[:40]}, type: pip install '.[federation]'",
         )
 
 
 @contextmanager
 def _alone(home: Path) -> Iterator[None]:
-    """Hold a volunteer's folder, which two processes can't use at once."""
+    """Lock a volunteer's folder within this context; raise if another process is using it."""
     with ExitStack() as held:
         try:
             held.enter_context(locks.locked(home / "lock", wait=False))
@@ -166,7 +166,7 @@ def _alone(home: Path) -> Iterator[None]:
 
 
 def _recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> Recipe:
-    """Return the volunteer's own recipe, or the server's if it is harmless."""
+    """Return the volunteer's own recipe if it has one; otherwise the server's, after checking that it is harmless."""
     if settings.recipe is not None:
         recipe = recipes.load(settings.recipe)
     else:
@@ -189,7 +189,7 @@ def _recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> R
 def _data(
     enrolment: EnrolmentClient, offer: messages.Offer, settings: VolunteerSettings, home: Path, log: Log
 ) -> Path | None:
-    """Return the folder with the task's data, after files that are missing are downloaded."""
+    """Return the folder with the task's data, after verifying a local copy or downloading the missing files."""
     for file in offer.files:
         shared_files.require_inside(file)
     if settings.data is not None:
@@ -199,7 +199,7 @@ def _data(
         return None
     if not offer.shared:
         names = ", ".join(f"`{file.path}`" for file in offer.files)
-        raise RunError(f"the server does not send the data of this training: {names}", "--data FOLDER with these files")
+        raise RunError(f"the server does not send the data of this run: {names}", "--data FOLDER with these files")
     data = home / "data"
     data.mkdir(exist_ok=True)
     lacking = shared_files.missing(data, offer.files)
@@ -232,7 +232,7 @@ def _identities(
     contribution: Contribution,
     log: Log,
 ) -> list[ClientIdentity]:
-    """Return the volunteer's identities, one for each connection; it enrols if it is new, or others have its places.
+    """Return one identity per connection; enrol first if the volunteer is new, or has lost its client numbers.
 
     Args:
         server: HOST:PORT for training.
@@ -277,6 +277,7 @@ def _identities(
 
 
 def _is_known(enrolment: EnrolmentClient, certificate: bytes) -> messages.Known:
+    """Ask the server whether a certificate is still valid, and how many samples were contributed with it."""
     return enrolment.get(f"/clients/{x509.fingerprint(certificate)}", messages.Known)
 
 
@@ -307,6 +308,7 @@ async def _train(
 
     @contextmanager
     def computing() -> Iterator[None]:
+        """Let only one connection compute at a time within this context, and count the time as computing."""
         with turn, contribution.computing():
             torch.set_num_threads(threads)
             yield
@@ -335,7 +337,7 @@ async def _train(
 
 
 def _merged(log: Log) -> Log:
-    """Return a log that leaves out a line which another connection has just written."""
+    """Wrap a log so that it skips a line that repeats the previous one, as both connections may write it."""
     last = ""
 
     def add(text: str) -> None:
@@ -348,7 +350,7 @@ def _merged(log: Log) -> Log:
 
 
 def _reported(contribution: Contribution, log: Log) -> Callable[[Mapping[str, float]], None]:
-    """Return a function that counts accepted updates, and logs the sum from time to time."""
+    """Return a callback that counts accepted updates, and periodically logs the total."""
     last = -_REPORT_SECONDS
 
     def accepted(numbers: Mapping[str, float]) -> None:

@@ -1,4 +1,4 @@
-"""Who has contributed how much: a row for each volunteer, from the state of its connections."""
+"""The table of contributions: a row for each volunteer, built from the state of its connections."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class Row:
     """A volunteer's contribution.
 
     Args:
-        name: any text.
-        samples: of all accepted updates since the run began.
-        share: of the samples of all, in [0, 1].
+        name: the volunteer's name; any text.
+        samples: total samples of all accepted updates since the run began.
+        share: the volunteer's fraction of all samples, in [0, 1].
         state: "training", "connected", "away" or "excluded".
         reason: why it is excluded; "" if it is not.
-        clients: the numbers of its connections; none if others have its places.
+        clients: the client numbers of its connections; none if all have been reassigned.
     """
 
     name: str
@@ -41,7 +41,7 @@ def rows(
     contributed: Mapping[int, float],
     excluded: Mapping[int, str],
 ) -> list[Row]:
-    """Return the volunteers, the largest contribution first.
+    """Return a row for each volunteer, sorted by contributed samples, largest first.
 
     Args:
         clients: the state of all connections.
@@ -59,22 +59,23 @@ def rows(
 
 
 def _state(states: Collection[str]) -> str:
+    """Return "training", "connected" or "away", given the states of a volunteer's connections."""
     if not {"asked", "sending", "replied"}.isdisjoint(states):
         return "training"
     return "connected" if "waiting" in states else "away"
 
 
 class RecordedMetrics:
-    """The metrics of a run, from its `metrics.jsonl`, of which each call reads the new lines only."""
+    """Reads a run's metrics incrementally from its `metrics.jsonl`; each call reads only the new lines."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._offset = path, 0
         self._losses: list[tuple[int, float]] = []
         self.accuracy: float | None = None
-        """Of the last evaluation that was read."""
+        """The accuracy of the last evaluation that was read."""
 
     def losses(self, complete: bool = False) -> list[tuple[int, float]]:
-        """Return the training loss as (round, loss), in order, no more points than a chart needs.
+        """Return the training loss as (round, loss) pairs in order, downsampled for a chart.
 
         Args:
             complete: the run is over, so that the last line won't be changed any more.
@@ -94,11 +95,11 @@ class RecordedMetrics:
 
 
 def document(name: str, status: Status, found: Sequence[Row], loss: Sequence[tuple[int, float]]) -> dict[str, Any]:
-    """Return what `/status.json` holds.
+    """Return the content of `/status.json`: the run's progress, and the volunteers' contributions.
 
     Args:
-        name: the recipe's.
-        loss: by round.
+        name: the recipe's name.
+        loss: the training loss, as (round, loss) pairs.
     """
     return {
         "name": name,

@@ -1,4 +1,4 @@
-"""What the enrolment port answers: recipe, data and certificates for volunteers, progress and credits for everybody."""
+"""The enrolment port's routes: recipe, data and certificates for volunteers; progress and credits for everybody."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ class SharedData:
     """The files that the task reads.
 
     Args:
-        folder: of the data sets.
-        files: that the task reads in it.
-        share: they can be downloaded.
+        folder: the folder of data sets.
+        files: the files in that folder that the task reads.
+        share: whether volunteers may download the files.
     """
 
     folder: Path | None
@@ -55,11 +55,11 @@ class EnrolmentEndpoint:
     """The routes of the enrolment port, which are called in threads; the federation's server runs on an event loop.
 
     Args:
-        server: of the federation.
-        recipe: that volunteers get.
-        identity: of the server, with the authority's key.
+        server: the federation's server.
+        recipe: the recipe that volunteers get.
+        identity: the server's identity, with the authority's key.
         where: the run's folder.
-        joining: what volunteers type.
+        joining: the address that volunteers type to join.
         shared: the data that they may download.
         hold: see `quorate.volunteers.places.HOLD`.
     """
@@ -97,7 +97,7 @@ class EnrolmentEndpoint:
 
     @property
     def command(self) -> str:
-        """What volunteers type."""
+        """The command that volunteers type to join."""
         return f"quorate volunteer join {self.joining}"
 
     def get(self, path: str) -> Answer | None:
@@ -122,13 +122,13 @@ class EnrolmentEndpoint:
         return _json(self._enroller.enrol(address, messages.read(messages.Enrolment, body, "the volunteer")))
 
     def keep(self) -> None:
-        """Write the credits to the run's folder."""
+        """Write `credits.json` and `credits.html` to the run's folder."""
         document = self._described(*self._state())
         write_json(self.where / "credits.json", document)
         write_atomically(self.where / "credits.html", page.html(document, self.command).encode())
 
     def _current(self) -> dict[str, Any]:
-        """Return the state for page and JSON, which is the same for all who ask at about the same time."""
+        """Return the status document for the page and `/status.json`, rebuilt at most every `_FRESH` seconds."""
         with self._lock:
             if time.monotonic() - self._made >= _FRESH:
                 self._document, self._made = self._described(*self._places.on_loop(self._state)), time.monotonic()
@@ -138,6 +138,7 @@ class EnrolmentEndpoint:
         return self.server.status(), self.server.places.exclusions()
 
     def _described(self, status: Status, exclusions: Mapping[int, str]) -> dict[str, Any]:
+        """Build the public status document from the run's status, the volunteers' credits and the loss curve."""
         status = with_registry(status, self.where, self.identity)
         found = credits.rows(self._register.volunteers, status.clients, self.server.samples(), exclusions)
         losses = self._metrics.losses(complete=status.state == "over")

@@ -1,7 +1,8 @@
-"""Enrols volunteers: each connection of a volunteer gets a certificate, and a number among the federation's clients.
+"""Enrols volunteers: each connection of a volunteer gets a certificate, and a client number in the federation.
 
-The numbers are places, as many as the recipe's `workers`. When none is left, newcomers get those of volunteers who have
-been away for a while. These keep their names and credits, and get other places if they enrol again with their keys.
+The client numbers are a fixed set of places, as many as the recipe's `workers`. When none is left, newcomers get the
+numbers of volunteers who have been away for a while. Those volunteers keep their names and credits, and get other
+numbers if they enrol again with their keys.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from quorate.volunteers.places import VolunteerPlaces
 from quorate.volunteers.register import Register, Volunteer
 
 PER_HOUR = 20
-"""Enrolments of an internet address in an hour."""
+"""The maximum number of enrolments from one internet address in an hour."""
 
 
 class TooMany(RunError):
@@ -33,10 +34,10 @@ class Enroller:
     """Enrols volunteers; calls may come from several threads.
 
     Args:
-        folder: of the federation's identities, with the authority's key.
+        folder: folder of the federation's identities, with the authority's key.
         size: the number of clients.
-        places: of the run.
-        per_hour: enrolments of an internet address in an hour.
+        places: the run's client numbers, and who holds them.
+        per_hour: maximum number of enrolments from one internet address in an hour.
     """
 
     def __init__(self, folder: Path, size: int, places: VolunteerPlaces, per_hour: int = PER_HOUR) -> None:
@@ -45,7 +46,7 @@ class Enroller:
         self.register = Register(folder)
 
     def enrol(self, address: str, request: Enrolment) -> Enrolled:
-        """Sign a volunteer's certificates.
+        """Enrol a volunteer: assign it client numbers, and sign its certificates.
 
         Args:
             address: where the request comes from.
@@ -64,10 +65,10 @@ class Enroller:
             return self._enrol(request)
 
     def known(self, fingerprint: str) -> Known:
-        """Return whether a certificate is valid, and what was contributed with it.
+        """Return whether a certificate is still valid, and how many samples were contributed with it.
 
         Args:
-            fingerprint: its SHA-256.
+            fingerprint: the certificate's SHA-256.
 
         Raises:
             RunError: if its volunteer is excluded.
@@ -83,13 +84,14 @@ class Enroller:
         own = samples.get(registrations[number], 0.0)
         if owner is not None and number == min(
             owner.numbers, default=number
-        ):  # which counts for the places of before, too
+        ):  # the lowest number also carries the samples of earlier numbers
             own = owner.samples(samples) - sum(
                 samples.get(registrations[each], 0.0) for each in owner.numbers if each != number
             )
         return Known(valid=True, samples=own)
 
     def _enrol(self, request: Enrolment) -> Enrolled:
+        """Assign client numbers, sign the certificates and update the register; the caller holds the lock."""
         registry, known = client_registry.read(self._folder), self._returning(request)
         self._require_not_excluded(known, registry)
         presented = {x509.fingerprint(each.encode()) for each in request.certificates}
@@ -98,7 +100,7 @@ class Enroller:
         numbers = self._numbers(registry, len(request.requests), own, unused)
         if not numbers:
             raise TooMany(
-                f"all {self._size} connections of this training are taken",
+                f"all {self._size} connections of this run are taken",
                 "try again later: those of volunteers who are away for a while become free",
             )
         chosen = _shown(request.name) or ("" if known is None else known.name)
@@ -129,7 +131,7 @@ class Enroller:
         )
 
     def _returning(self, request: Enrolment) -> Volunteer | None:
-        """Return the volunteer that had one of the certificates, and has signed with its key; None for a newcomer."""
+        """Return the known volunteer whose earlier certificate and key the request presents; None for a newcomer."""
         for pem in (each.encode() for each in request.certificates):
             owner = self.register.owner(x509.fingerprint(pem))
             if owner is not None and any(x509.is_of_same_key(each.encode(), pem) for each in request.requests):
@@ -143,11 +145,11 @@ class Enroller:
                 raise _excluded(reason)
 
     def _numbers(self, registry: Registry, count: int, own: Sequence[int], unused: Sequence[int]) -> list[int]:
-        """Return up to `count` numbers: the next ones, then those of absent volunteers.
+        """Return up to `count` client numbers: unassigned ones first, then those of absent volunteers.
 
         Args:
             own: numbers that the volunteer has.
-            unused: those of them whose certificates it has never received; they come first.
+            unused: the volunteer's numbers whose certificates it has never received; they come first.
         """
         taken = len(registry.clients)
         numbers = [*unused, *range(taken, self._size)]
@@ -166,7 +168,9 @@ class Enroller:
     def _without(
         self, numbers: Collection[int], known: Volunteer | None, registry: Registry, contributed: Mapping[int, float]
     ) -> list[Volunteer]:
-        """Return the other volunteers, without the places that one gets; who has left no trace is forgotten."""
+        """Return the other volunteers without the reassigned `numbers`; drop any with no number, samples or
+        exclusion.
+        """
         found, revoked, exclusions = list[Volunteer](), _revoked(registry), self._places.exclusions()
         for each in self.register.volunteers:
             lost = set(each.numbers).intersection(numbers)
@@ -190,13 +194,13 @@ def _excluded(why: str) -> RunError:
 
 
 def _shown(name: str) -> str:
-    """Return a name without signs that can't be seen, which might also change the direction of the text after it."""
+    """Return a name without invisible characters, which could change the text direction, and cut to `MAX_NAME`."""
     printable = "".join(sign if sign.isprintable() else " " for sign in unicodedata.normalize("NFC", name))
     return " ".join(printable.split())[:MAX_NAME].strip()
 
 
 def _unique(name: str, others: set[str]) -> str:
-    """Return a name that nobody else has, if need be with a number after it."""
+    """Return the name, with a number appended if another volunteer already has it."""
     taken: Sequence[str] = [other.casefold() for other in others]
     found, count = name, 1
     while found.casefold() in taken:

@@ -26,16 +26,16 @@ _BROKEN = (OSError, http.client.HTTPException)
 
 
 class EnrolmentClient:
-    """The enrolment port of a federation.
+    """An HTTPS client for a federation's enrolment port.
 
-    Its certificate must be signed by the authority that the code names. Nothing is sent before that is known, and no
-    other authority of this machine is trusted.
+    The port's certificate must be signed by the authority that the join code names. Nothing is sent before that is
+    verified, and no other authority of this machine is trusted.
 
     Args:
-        address: what the volunteer has typed.
+        address: the address and code that the volunteer has typed.
 
     Raises:
-        RunError: if the port can't be reached, or is not that of the code.
+        RunError: if the port can't be reached, or does not match the code.
     """
 
     def __init__(self, address: JoinAddress) -> None:
@@ -45,7 +45,7 @@ class EnrolmentClient:
         self._tls = ssl.create_default_context(cadata=self.authority.decode())
 
     def _authority(self) -> bytes:
-        """Return the only certificate that the code names, whatever else the server sends."""
+        """Download the authority's certificate, and return it only if its fingerprint matches the join code."""
         unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         unknown.check_hostname, unknown.verify_mode = False, ssl.CERT_NONE
         try:
@@ -57,17 +57,17 @@ class EnrolmentClient:
             genuine = False
         if not genuine:
             raise RunError(
-                f"the server at {format_address(*self.address[:2])} is not the one of this code: somebody may intercept"
-                " the connection, or the training is another one by now",
+                f"the server at {format_address(*self.address[:2])} does not match this code: somebody may be"
+                " intercepting the connection, or the server now has a different run",
                 "compare the whole line with the organiser's",
             )
         return found
 
     def get(self, path: str, kind: type[M]) -> M:
-        """Return a message of the server.
+        """Send a GET request, and parse the server's answer as a message of type `kind`.
 
         Raises:
-            RunError: if there is none, or it is not valid.
+            RunError: if there is no answer, or it is not valid.
         """
         return messages.read(kind, self._request(self._tls, "GET", path), "the server")
 
@@ -78,12 +78,12 @@ class EnrolmentClient:
         )
 
     def read_file(self, path: str, start: int, target: BinaryIO, progress: Callable[[int], None]) -> None:
-        """Append the rest of a data file to an open one, over as many connections as it takes.
+        """Download the rest of a data file and append it to `target`, resuming after broken connections.
 
         Args:
-            path: in the server's data folder.
+            path: the file's path in the server's data folder.
             start: the first byte that is needed.
-            progress: is called with the bytes that are there.
+            progress: callback that receives the number of bytes downloaded so far.
         """
         failures = 0
         while True:
@@ -100,6 +100,7 @@ class EnrolmentClient:
                 time.sleep(min(_MOST_SECONDS, 0.5 * 2**failures))
 
     def _read_rest(self, path: str, target: BinaryIO, progress: Callable[[int], None]) -> None:
+        """Append a data file's remaining bytes to `target`, with a single range request."""
         start = target.tell()
         response, connection = self._open(
             self._tls, "GET", f"/data/{quote(path)}", headers={"Range": f"bytes={start}-"}
@@ -162,14 +163,13 @@ class _Unreachable(RunError):
 
 
 def _refused(content: bytes) -> RunError:
-    """Return the server's reason for a refusal."""
+    """Build the error for a refused request from the body of the server's response."""
     with suppress(RunError):
         refusal = messages.read(messages.Refusal, content, "the server")
         return RunError(f"the server refuses: {_printable(refusal.error)}", refusal.hint and _printable(refusal.hint))
-    return RunError(
-        "the server refuses the request without a reason", "is the address that of a training with volunteers?"
-    )
+    return RunError("the server refuses the request without a reason", "is this the address of a run with volunteers?")
 
 
 def _printable(text: str) -> str:
+    """Replace each non-printable character with a space."""
     return "".join(sign if sign.isprintable() else " " for sign in text)

@@ -29,11 +29,11 @@ _HEADERS = {
 
 
 class Answer(NamedTuple):
-    """What a route returns.
+    """The response that a route returns.
 
     Args:
         kind: the media type.
-        content: bytes, or a file, of which clients may request the rest only.
+        content: bytes, or a file, for which clients may request a range to resume a download.
     """
 
     kind: str
@@ -74,21 +74,21 @@ class _Handler(RequestHandler):
         self.send(refused.status, "application/json", refusal.model_dump_json().encode())
 
     def length_refusal(self, length: str | None) -> Refused:
-        problem = f"a request states its length, at most {MAX_REQUEST} bytes"
+        problem = f"a request must state its length, at most {MAX_REQUEST} bytes"
         return Refused(HTTPStatus.BAD_REQUEST, problem, "Content-Length: N")
 
 
 @contextmanager
 def listening(host: str, port: int, certificate: Path, key: Path, routes: Routes) -> Iterator[int]:
-    """Answer requests while the context lasts, and yield the port; port 0 takes a free one.
+    """Serve HTTPS requests in the background while the context lasts, and yield the port; port 0 picks a free one.
 
     Args:
         host: "::" for all networks, also those of IPv4.
-        certificate: of the server, PEM.
-        key: its private key, PEM.
+        certificate: the server's certificate, as PEM.
+        key: the server's private key, as PEM.
 
     Raises:
-        RunError: if that is not possible.
+        RunError: if the server can't listen at the port.
     """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.minimum_version = ssl.TLSVersion.TLSv1_2

@@ -1,4 +1,4 @@
-"""How often an internet address may do something."""
+"""Rate limits for each internet address."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from time import monotonic
 
 
 def network_of(address: str) -> str:
-    """Return what is counted as one address: of IPv6 the first 64 bits, as a household has all others."""
+    """Return the key under which an address is rate-limited: an IPv4 address itself, or an IPv6 household's /64."""
     found = ip_address(address.partition("%")[0])
     if isinstance(found, IPv6Address):
         if found.ipv4_mapped is None:
@@ -20,11 +20,11 @@ def network_of(address: str) -> str:
 
 
 class RateLimit:
-    """Counts events by address, within a span of time.
+    """Limits the number of events from each address within a sliding time window.
 
     Args:
-        most: events of an address.
-        seconds: the span.
+        most: maximum number of events from one address in the window.
+        seconds: length of the window.
         clock: returns the time in seconds.
     """
 
@@ -34,7 +34,7 @@ class RateLimit:
         self._lock = threading.Lock()
 
     def allows(self, address: str) -> bool:
-        """Count an event, unless there were too many."""
+        """Return whether an address is still below the limit, and count the event if it is."""
         now, network = self._clock(), network_of(address)
         with self._lock:
             self._events = {

@@ -1,4 +1,4 @@
-"""What the enrolment port and volunteers send each other, as JSON; sizes are limited when it is read."""
+"""The JSON messages between the enrolment port and volunteers; their sizes are limited when they are read."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from quorate.core.errors import RunError
 
 PROTOCOL = 1
-"""Of these messages; `quorate.engines.grpc.protocol.PROTOCOL` is that of the training."""
+"""The version of the enrolment messages; `quorate.engines.grpc.protocol.PROTOCOL` is that of the training protocol."""
 MAX_CONNECTIONS = 2
-"""Of a volunteer."""
+"""The maximum number of connections of one volunteer."""
 MAX_REQUEST = 1 << 14
 """Bytes of an enrolment, at most."""
 MAX_ANSWER = 1 << 20
 """Bytes of an answer other than a data file, at most."""
 MAX_NAME = 40
-"""Characters of a volunteer's name."""
+"""The maximum number of characters in a volunteer's name."""
 
 M = TypeVar("M", bound="Sent")
 Pem = Annotated[str, Field(max_length=4000)]
 
 
 class Sent(BaseModel):
-    """A message; keys of later versions are ignored."""
+    """The base class of enrolment messages; unknown keys from later versions are ignored."""
 
     model_config = ConfigDict(extra="ignore", frozen=True, strict=True)
 
@@ -38,16 +38,16 @@ class DataFile(Sent):
 
 
 class Offer(Sent):
-    """What a volunteer must know before it joins.
+    """The server's description of the run, which a volunteer needs before it joins.
 
     Args:
-        protocol: of these messages.
-        training_protocol: of the training.
+        protocol: version of the enrolment messages.
+        training_protocol: version of the training protocol.
         quorate: the server's version.
-        name: the recipe's.
-        recipe: as TOML.
-        port: for training, on the same host.
-        shared: the files can be downloaded.
+        name: the recipe's name.
+        recipe: the recipe, as TOML.
+        port: the port for training, on the same host.
+        shared: whether the files can be downloaded.
     """
 
     protocol: int
@@ -64,7 +64,8 @@ class Enrolment(Sent):
     """A volunteer's request for certificates, one for each of its connections.
 
     Args:
-        certificates: that it had before; a request with the key of one of them shows that it is the same volunteer.
+        certificates: the volunteer's earlier certificates; a request with the key of one proves that it is the same
+            volunteer.
     """
 
     name: str = Field(default="", max_length=10 * MAX_NAME)
@@ -84,7 +85,7 @@ class Enrolled(Sent):
     """The answer to an enrolment; it may have fewer certificates than were requested.
 
     Args:
-        samples: contributed before.
+        samples: number of samples that the volunteer has contributed before.
     """
 
     name: str
@@ -97,7 +98,7 @@ class Known(Sent):
     """The answer to the question whether a certificate is still valid.
 
     Args:
-        samples: contributed with it.
+        samples: number of samples that were contributed with the certificate.
     """
 
     valid: bool
@@ -112,10 +113,10 @@ class Refusal(Sent):
 
 
 def read(kind: type[M], content: bytes, sender: str) -> M:
-    """Read a message.
+    """Parse and validate a JSON message of type `kind`.
 
     Args:
-        sender: for the error, such as "the server".
+        sender: name of the sender for the error message, such as "the server".
 
     Raises:
         RunError: if it is not valid.

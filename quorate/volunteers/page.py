@@ -1,4 +1,4 @@
-"""The public page of a training with volunteers: progress and credits, as HTML without scripts or other files."""
+"""The public page of a run with volunteers: progress and credits, as HTML without scripts or other files."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ _WIDTH, _HEIGHT = 600, 140  # of the curve
 
 
 def html(document: Mapping[str, Any], command: str) -> str:
-    """Return the page.
+    """Render the public progress page as HTML.
 
     Args:
         document: see `quorate.volunteers.credits.document`; all names in it are treated as text.
-        command: by which volunteers join.
+        command: the command with which volunteers join.
     """
     values = {"training": document, "facts": _facts(document), "curve": _curve(document["loss"]), "count": _count}
     return render("volunteers/templates/page.html", title=f"{document['name']}: volunteers", command=command, **values)
 
 
 def _facts(document: Mapping[str, Any]) -> dict[str, str]:
+    """Return the page's summary as formatted values by label, leaving out unknown ones."""
     rounds, accuracy, left = document["rounds"], document["accuracy"], document["seconds_left"]
     facts = {
         "state": {"running": "in progress", "over": "finished"}.get(document["state"], "paused"),

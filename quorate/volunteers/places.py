@@ -1,4 +1,4 @@
-"""The places of a federation whose server runs on an event loop, for the threads that answer volunteers."""
+"""Gives the threads that answer volunteers access to the client numbers of a server on an event loop."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from quorate.engines.grpc.server import FederationServer
 
 T = TypeVar("T")
 HOLD = 600.0
-"""Seconds for which the place of an absent volunteer is held for it, though others want it."""
+"""Seconds for which an absent volunteer's client number is reserved, even if newcomers want it."""
 _ANSWER_SECONDS = 10.0  # for the event loop to answer
 
 
 @dataclass(frozen=True)
 class VolunteerPlaces:
-    """Who uses which place, and what clients have done.
+    """Thread-safe access to the server's client numbers, contributions and exclusions.
 
     Args:
         hold: see `HOLD`.
-        fixed: no place is given to another client: those with keys for secure aggregation are known to each other.
+        fixed: never reassign a client number, because clients with keys for secure aggregation know each other.
     """
 
     server: FederationServer
@@ -29,11 +29,13 @@ class VolunteerPlaces:
     fixed: bool = False
 
     def vacant(self) -> Sequence[int]:
-        """Return the numbers of clients that have been away for long enough, in the order in which others get them."""
+        """Return the numbers of clients that have been away for `hold` seconds, in the order in which to reassign
+        them.
+        """
         return () if self.fixed else self.on_loop(lambda: self.server.places.vacant(self.hold))
 
     def hand_over(self, registrations: Collection[int]) -> None:
-        """Let newcomers begin, if need be in the places of others."""
+        """Give newly registered clients their numbers, replacing any previous holders."""
 
         def hand_over() -> None:
             for registration in registrations:
@@ -42,7 +44,7 @@ class VolunteerPlaces:
         self.on_loop(hand_over)
 
     def samples(self) -> Mapping[int, float]:
-        """Return what clients have contributed, by registration."""
+        """Return the number of samples that each client has contributed, by registration."""
         return self.server.samples()
 
     def exclusions(self) -> Mapping[int, str]:
@@ -58,4 +60,4 @@ class VolunteerPlaces:
         try:
             return self.server.on_loop(function, _ANSWER_SECONDS)
         except TimeoutError as error:
-            raise RunError("the server is busy, or ends", "try again") from error
+            raise RunError("the server is busy or shutting down", "try again") from error

@@ -1,7 +1,7 @@
-"""The volunteers of a federation, also those whose places others have: a file in the folder of its identities.
+"""The register of a federation's volunteers, including those who have lost their client numbers.
 
-A volunteer is known by its certificates, and by the registrations of its connections. Under these, the server stores
-what they have contributed.
+It is a file in the folder of the federation's identities. A volunteer is identified by its certificates, and by the
+registrations of its connections, under which the server stores their contributions.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ FILE = "volunteers.json"
 
 
 class Volunteer(BaseModel):
-    """A volunteer.
+    """A volunteer's entry in the register.
 
     Args:
-        name: as it is shown; any printable text.
-        numbers: of its connections among the federation's clients; none if others have all its places.
-        enrolled: when it did so first, in seconds since 1970.
-        registrations: of all connections that it ever had, by the SHA-256 of their certificates, the first one first.
-        revoked: the organiser has excluded it, and others have its places.
+        name: the displayed name; any printable text.
+        numbers: client numbers of the volunteer's connections; none if all have been reassigned.
+        enrolled: time of the first enrolment, in seconds since 1970.
+        registrations: registration of every connection that the volunteer ever had, by the SHA-256 of its certificate,
+            oldest first.
+        revoked: whether the organiser has excluded the volunteer, and its numbers have been reassigned.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -39,7 +40,7 @@ class Volunteer(BaseModel):
     revoked: bool = False
 
     def exclusion(self, exclusions: Mapping[int, str], revoked: Collection[int] = ()) -> str | None:
-        """Return why it is excluded; None if it is not.
+        """Return why this volunteer is excluded; None if it is not.
 
         Args:
             exclusions: the reasons, by registration.
@@ -50,7 +51,7 @@ class Volunteer(BaseModel):
         return next((exclusions[each] for each in self.registrations.values() if each in exclusions), None)
 
     def samples(self, contributed: Mapping[int, float]) -> float:
-        """Return what it has contributed.
+        """Return the total number of samples that this volunteer has contributed over all its connections.
 
         Args:
             contributed: samples by registration.
@@ -82,17 +83,17 @@ class Register:
     """The volunteers of a running server, which is the only one that writes the file.
 
     Args:
-        folder: of the federation's identities.
+        folder: folder of the federation's identities.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder, self.volunteers = folder, read(folder)
-        """All of them, in the order of their last enrolment."""
+        """All volunteers, in the order of their last enrolment."""
         registry = client_registry.read(folder)
         self.keep([_completed(each, registry) for each in self.volunteers])
 
     def keep(self, volunteers: Collection[Volunteer]) -> None:
-        """Replace the volunteers, also on the disk."""
+        """Replace the list of volunteers, in memory and on disk."""
         if tuple(volunteers) != self.volunteers:
             self.volunteers = tuple(volunteers)
             content = _File(volunteers=self.volunteers).model_dump_json(indent=1).encode()
@@ -113,14 +114,14 @@ class Register:
         return [each for one in self.volunteers if one.exclusion(exclusions) for each in one.registrations]
 
     def participant(self, registration: int) -> int | None:
-        """Return the first registration of the volunteer that has, or had, one; None if it belongs to nobody."""
+        """Return the first registration of the volunteer that owns `registration`, as its id; None if there is none."""
         return self._first.get(registration)
 
 
 def _completed(volunteer: Volunteer, registry: Registry) -> Volunteer:
-    """Return a volunteer with the registrations that earlier versions did not store, and without places of others.
+    """Return a volunteer with the registrations that earlier versions did not store, and without reassigned numbers.
 
-    A server that is killed while it enrols somebody has registered a certificate, but not its volunteer.
+    A server that is killed during an enrolment may have registered a certificate, but not its volunteer.
     """
     registrations = registry.registrations
     current = {number: registry.clients[number].fingerprint for number in volunteer.numbers}

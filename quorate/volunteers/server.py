@@ -1,4 +1,4 @@
-"""The server of a training with volunteers: a federation's server, and a port at which strangers enrol.
+"""The server of a run with volunteers: a federation's server, and a port at which strangers enrol.
 
 The federation's identities are in the run's folder, which nobody else may read.
 """
@@ -40,7 +40,7 @@ from quorate.volunteers.places import HOLD
 
 _LOCAL = "127.0.0.1"
 _WAITING = {"patience": (600.0, 365 * 86_400.0), "gathering": (30.0, 5.0)}
-"""Seconds that a server waits for any clients, and at first for enough: the defaults, and what replaces them."""
+"""The program's timeouts in seconds for any clients, and for enough at first, as (default, value for volunteers)."""
 
 
 def serve(
@@ -61,12 +61,12 @@ def serve(
         where: the run's folder.
         data: the folder of data sets.
         hosts: names or addresses by which volunteers reach this machine; none: only from this machine itself.
-        port: the first of three in a row: for training, for operators on this machine, and for enrolment; None: 9092,
-            or those of the run before.
-        share: volunteers can download the files that the task reads.
-        hold: seconds for which the place of an absent volunteer is held for it, though others want it.
+        port: the first of three consecutive ports: for training, for operators on this machine, and for enrolment;
+            None: 9092, or the ports of the resumed run.
+        share: whether volunteers can download the files that the task reads.
+        hold: seconds for which an absent volunteer's client number is reserved, even if newcomers want it.
         progress: see `quorate.runs.federation.server.serve`.
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
 
     Returns:
         The run's result; see `quorate.runs.run.simulate`.
@@ -91,7 +91,7 @@ def serve(
 
 
 def resume(where: Path, data: Path | None = None, progress: Progress | None = None) -> dict[str, Any]:
-    """Resume a run as it was started; see `serve`."""
+    """Resume a run with volunteers, with the settings that it was started with; see `serve`."""
     chosen = run_folder.read(where)["volunteers"]
     share, hold = bool(chosen["share"]), float(chosen.get("hold", HOLD))
     return serve(run_folder.recipe_of(where), where, data, share=share, hold=hold, progress=progress)
@@ -105,7 +105,7 @@ def _identities(folder: Path, name: str, hosts: Sequence[str], port: int | None)
     if (folder / client_registry.FILE).exists():
         registry = client_registry.read(folder)
         if port not in (None, registry.port):
-            raise RecipeError(f"volunteers of this run know its port {registry.port}", "leave out --port")
+            raise RecipeError(f"volunteers of this run already use port {registry.port}", "leave out --port")
         return provisioning.renew(folder, hosts) if hosts else registry
     port = port or provisioning.PORT
     if not 1 <= port <= 65533:
@@ -118,9 +118,9 @@ def _identities(folder: Path, name: str, hosts: Sequence[str], port: int | None)
 
 
 def _for_volunteers(recipe: Recipe) -> Recipe:
-    """Return a recipe whose server waits for volunteers, and does not compare what each could do alone.
+    """Return the recipe with timeouts for volunteers, and without availability or per-client comparison baselines.
 
-    All of them have the same data, and they come and go as they like.
+    All volunteers have the same data, and they come and go as they like.
     """
     program = dict(recipe.tables["program"])
     program |= {key: other for key, (default, other) in _WAITING.items() if program.get(key) == default}
@@ -140,6 +140,7 @@ def _serve(
     progress: Progress | None,
     log: Log,
 ) -> dict[str, Any]:
+    """Run the federation's server together with the enrolment port, and return the run's result."""
     identity = ServerIdentity.load(where / run_folder.IDENTITY)
     own_hosts = [parse_address(address)[0] for address in registry.addresses]
     local = set(own_hosts) <= {"localhost", _LOCAL, "::1"}
@@ -153,6 +154,7 @@ def _serve(
 
         @asynccontextmanager
         async def enrolment(server: FederationServer) -> AsyncIterator[None]:
+            """Open the enrolment port within this context, log how to join, and write the credits at the end."""
             described = await asyncio.to_thread(shared_files.described, data, files)
             joining = JoinAddress(own_hosts[0], registry.control_port + 1, code_of(identity.ca))
             endpoint = EnrolmentEndpoint(
@@ -173,7 +175,10 @@ def _serve(
                     size = units.size(sum(file.bytes for file in described))
                     log(f"anybody can download the {size} of data that the task reads; --no-share prevents it")
                 if local:
-                    log("only this machine can reach it; for others: --host NAME, by which they reach this one")
+                    log(
+                        "only this machine can reach it; for other machines, give --host NAME with the name by which"
+                        " they reach this one"
+                    )
                 try:
                     yield
                 finally:
@@ -185,7 +190,7 @@ def _serve(
 
 
 def _require_free(ports: Iterable[int]) -> None:
-    """Refuse ports that are in use, before the task is loaded.
+    """Raise if any of the ports is in use; this is checked before the task is loaded.
 
     Raises:
         RunError: naming the first one.

@@ -1,4 +1,4 @@
-"""The data files that a task reads: what the server offers, and what a volunteer has, downloads and checks."""
+"""The data files that a task reads: the server lists them, and a volunteer downloads and verifies them."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _RESERVE = 100 << 20  # bytes that a download leaves free on the disk
 
 
 def described(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
-    """Return size and SHA-256 of files, in the order of their paths in the data folder.
+    """Return the size and SHA-256 of each file, sorted by its path in the data folder.
 
     Args:
-        paths: of files; those outside the folder are left out.
+        paths: paths of the files; those outside the folder are left out.
     """
     files, home = dict[str, DataFile](), None if data is None else data.absolute()
     for path in sorted({Path(each).absolute() for each in paths}):
@@ -32,7 +32,7 @@ def described(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
 
 
 def require_inside(file: DataFile) -> None:
-    """Refuse a path that could leave the data folder.
+    """Raise if a file's path could lead outside the data folder.
 
     Raises:
         RunError: naming it.
@@ -71,37 +71,37 @@ def missing(data: Path, files: Sequence[DataFile]) -> list[DataFile]:
 
 
 def require_space(data: Path, files: Sequence[DataFile], limit: int) -> None:
-    """Refuse to download more than a volunteer allows, or its disk has.
+    """Raise if a download would exceed the volunteer's limit, or the free space on its disk.
 
     Args:
-        limit: bytes.
+        limit: maximum bytes that may be downloaded.
 
     Raises:
-        RunError: with the number of bytes that are needed.
+        RunError: if it would; it states the number of bytes that are needed.
     """
     needed = sum(file.bytes for file in files)
     if needed > limit:
         raise RunError(
-            f"the training needs {units.size(needed)} of data, more than the limit of {units.size(limit)}",
+            f"the run needs {units.size(needed)} of data, more than the limit of {units.size(limit)}",
             f"--disk {-(-needed // 10**9)}GB, or --data FOLDER if you have the files",
         )
     there = sum(part.stat().st_size for file in files if (part := partial(data, file)).exists())
     free = shutil.disk_usage(data).free
     if needed - there > max(0, free - _RESERVE):
         raise RunError(
-            f"the training needs {units.size(needed)} of data, but `{data}` has {units.size(free)} free",
+            f"the run needs {units.size(needed)} of data, but `{data}` has {units.size(free)} free",
             "free some space, or name a folder on another disk with --home FOLDER",
         )
 
 
 def partial(data: Path, file: DataFile) -> Path:
-    """Return where the bytes of an incomplete download are; files of other content have another name."""
+    """Return the path of a file's incomplete download, which is named after the file's SHA-256."""
     own = data / file.path
     return own.with_name(f".{file.sha256[:16]}.part")
 
 
 def download(data: Path, file: DataFile, read_from: Callable[[str, int, BinaryIO], None]) -> None:
-    """Download a file, or the rest of it, and move it into place if it is the right one.
+    """Download a file, resuming a partial download, and move it into place if its size and SHA-256 match.
 
     Args:
         read_from: appends the bytes of a path in the server's folder, from a position on, to an open file.
@@ -119,6 +119,6 @@ def download(data: Path, file: DataFile, read_from: Callable[[str, int, BinaryIO
     if part.stat().st_size != file.bytes or sha256_of(part) != file.sha256:
         part.unlink()
         raise DataError(
-            f"`{file.path}` was damaged on its way, or has changed on the server", "type the same command again"
+            f"`{file.path}` was damaged in transit, or has changed on the server", "type the same command again"
         )
     part.replace(own)

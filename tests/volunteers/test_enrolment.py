@@ -60,7 +60,7 @@ def test_each_connection_gets_the_next_number_while_there_are_any(folder, places
     identity = ServerIdentity.load(folder)
     numbers = [identity.authenticate_client(each.certificate.encode())[0] for each in first.certificates]
     assert numbers == [0, 1]
-    with pytest.raises(TooMany, match="all 3 connections of this training are taken"):
+    with pytest.raises(TooMany, match="all 3 connections of this run are taken"):
         enroller.enrol("192.0.2.1", asks())
     assert register.read(folder) == enroller.register.volunteers
     assert [enroller.register.participant(number) for number in range(4)] == [0, 0, 2, None]

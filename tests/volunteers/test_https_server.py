@@ -46,9 +46,9 @@ def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
     own = (identities / "ca.pem").read_bytes()
     with port(identities) as address:
         assert EnrolmentClient(address).authority == own
-        with pytest.raises(RunError, match="is not the one of this code"):
+        with pytest.raises(RunError, match="does not match this code"):
             EnrolmentClient(address._replace(code=code_of(OTHER)))
-    with port(identities, ca=OTHER) as address, pytest.raises(RunError, match="is not the one of this code"):
+    with port(identities, ca=OTHER) as address, pytest.raises(RunError, match="does not match this code"):
         EnrolmentClient(address)
     with port(identities, ca=own + OTHER) as address:
         assert EnrolmentClient(address).authority == own  # and not another one behind it

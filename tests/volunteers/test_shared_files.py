@@ -42,7 +42,7 @@ def test_a_download_continues_where_it_was_cut_and_is_compared_with_the_announce
 
 def test_another_content_than_announced_is_not_kept(tmp_path):
     file = DataFile(path="a/b", bytes=3, sha256="0" * 64)
-    with pytest.raises(DataError, match="damaged on its way"):
+    with pytest.raises(DataError, match="damaged in transit"):
         shared_files.download(tmp_path, file, lambda path, start, target: target.write(b"abc"))
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
