@@ -14,7 +14,7 @@ def value_of(cell: Mapping[str, Any] | None) -> float | None:
 
 
 def withstood(cell: Mapping[str, Any] | None) -> float | None:
-    """Return what is left of a cell's accuracy if a backdoor counts as a loss; None if it has no value."""
+    """Return a cell's accuracy, reduced if a backdoor has succeeded; None if it has no value."""
     return None if cell is None or value_of(cell) is None else ACCURACY.score(cell)
 
 

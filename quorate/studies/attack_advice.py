@@ -1,7 +1,7 @@
-"""What an attack matrix shows: a defence is recommended only if its worst case is better than plain averaging's.
+"""Recommends a defence from an attack matrix, but only if its worst case is better than plain averaging's.
 
-All cells have the same seeds, so that each seed gives one difference of two defences' worst cases. Their intervals hold
-for all pairs of defences at once; see `quorate.studies.experiments.statistics.differences`.
+All cells use the same seeds, so each seed gives one paired difference between two defences' worst cases. The confidence
+intervals hold for all pairs of defences simultaneously; see `quorate.studies.experiments.statistics.differences`.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ class Verdict:
 
 @dataclass(frozen=True)
 class Judgement:
-    """The conclusion from a matrix.
+    """The conclusion drawn from an attack matrix.
 
     Args:
-        criterion: the metric that it is judged by.
+        criterion: the metric by which defences are judged.
         verdicts: the verdict of each defence that was measured under all attacks.
         sentence: the conclusion in words.
         recommended: the defence to take, followed by those that can't be told apart from it; empty if there is none.
@@ -62,7 +62,7 @@ class Judgement:
 
 
 def advice(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY) -> dict[str, Any]:
-    """Return which defence to take, and what it costs; see `judge`.
+    """Return the recommended defence and its cost as a JSON-serializable dict; see `judge`.
 
     Keys:
         defence: the best of those that are shown to be better than plain averaging; null if none is recommended.
@@ -225,7 +225,7 @@ def _describe(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
 
 
 def _describe_leader(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
-    """Return what is known of the best defence, which is not shown to be better than plain averaging."""
+    """Describe the best defence when it is not significantly better than plain averaging."""
     verdict = found.verdicts[name]
     seeds, text = len(verdict.worst.by_seed), f" The best defence, `{name}`, has {_describe(found, name, tables)}"
     if seeds == 1:
@@ -236,12 +236,13 @@ def _describe_leader(found: Judgement, name: str, tables: Mapping[str, Row]) -> 
     more = (
         f"--seeds {verdict.seeds_needed} would probably decide"
         if verdict.seeds_needed
-        else "it is small for its spread"
+        else "it is small relative to the variation between seeds"
     )
     return f"{text}. Its lead of {lead} may be luck; {more}.{_describe_cost(found, name)}"
 
 
 def _describe_cost(found: Judgement, name: str) -> str:
+    """Describe how much a defence loses against plain averaging when there is no attack."""
     cost = found.verdicts[name].cost
     if cost is None:
         return " What it costs without an attack could not be measured."

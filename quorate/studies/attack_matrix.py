@@ -55,7 +55,7 @@ class Cell:
 
     @property
     def key(self) -> str:
-        """The hash of the recipe. It tells the runs of one matrix apart, but does not decide what is reused."""
+        """The recipe's hash. It identifies a run within one matrix, but is not the cache key."""
         return hashlib.sha256(self.recipe.to_toml(old_names=True).encode()).hexdigest()[:32]
 
 
@@ -74,16 +74,16 @@ def plan(
     partitions: Sequence[str] | None = None,
     seeds: int = 1,
 ) -> tuple[list[Cell], dict[str, str]]:
-    """Return the cells, row by row, and the defences that are skipped, with the reasons.
+    """Return the attack matrix's cells, row by row, and the skipped defences with the reasons.
 
     Args:
-        recipe: its aggregator, with its pre-aggregators, is the first defence. The number of Byzantine workers is the
-            `f` of its [adversary], or else of its aggregator.
-        attacks: names; None: all.
+        recipe: the base recipe. Its aggregator, with its pre-aggregators, is the first defence. The number of Byzantine
+            workers is the `f` of its [adversary], or else of its aggregator.
+        attacks: names of the attacks to run; None: all.
         defences: names of aggregators besides the recipe's and averaging; None: all robust ones.
         partitions: names, with a number after a space: "dirichlet 0.3"; None: the recipe's and, if that is `iid`,
             "dirichlet 0.3".
-        seeds: the number of runs of each cell, from the recipe's seed on.
+        seeds: the number of runs of each cell, with consecutive seeds starting at the recipe's.
 
     Raises:
         RecipeError: for an unknown name, or if there is no Byzantine worker.
@@ -129,7 +129,7 @@ def plan(
 
 
 def _partition(text: str) -> dict[str, Any]:
-    """Read a partition with its parameter: "dirichlet 0.3"."""
+    """Parse a partition name with an optional `alpha`, such as "dirichlet 0.3", into a recipe table."""
     name, *numbers = text.split() or [""]
     try:
         return {"name": name} | ({"alpha": float(numbers[0])} if numbers else {})
@@ -173,13 +173,13 @@ def _settings(kind: str, name: str) -> dict[str, Any]:
 
 
 def outcome(recipe: Recipe, data: Path | None) -> Outcome:
-    """Return the outcome of a run.
+    """Simulate one cell's recipe, and return its test metrics or the reason why it failed.
 
     Returns:
-        `accuracy`, `loss`, and `metrics`, all of the task's metrics by name. If the attack stopped the run, accuracy
-        and loss are 0 and None, and `stopped` is the reason. If it could not start, there is only `failed`, the reason.
-        Under a backdoor also `triggered`, the success rate: the share of test samples of other labels that are
-        classified as the target if they have the trigger.
+        `accuracy`, `loss`, and `metrics`, all of the task's metrics by name. If the attack stopped the run, accuracy is
+        0, loss is None, and `stopped` is the reason. If the run could not start, there is only `failed`, the reason.
+        Under a backdoor there is also `triggered`, the success rate: the fraction of test samples with other labels
+        that are classified as the target once the trigger is added.
     """
     torch.set_num_threads(1)
     try:
@@ -202,6 +202,7 @@ def outcome(recipe: Recipe, data: Path | None) -> Outcome:
 
 
 def _federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> Outcome:
+    """Simulate a federated recipe in a temporary folder, and return its metrics and any backdoor success rate."""
     from quorate.runs import final_model
     from quorate.runs.run import simulate
 
@@ -220,6 +221,7 @@ def _federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> 
 
 
 def _measures(loss: float | None, metrics: Mapping[str, float | None]) -> Outcome:
+    """Return an outcome with `accuracy`, `loss` and `metrics`, where non-finite values become None."""
     finite = {name: _finite(value) for name, value in metrics.items()}
     return {"accuracy": finite.get("accuracy"), "loss": _finite(loss), "metrics": finite}
 
@@ -229,19 +231,20 @@ def _finite(value: float | None) -> float | None:
 
 
 def _triggered(backdoor: Backdoor | None, test: Data, outputs: Callable[[Tensor], Tensor]) -> Outcome:
+    """Return `{"triggered": success rate}` for the backdoor on the test data; {} if there is no backdoor."""
     return {} if backdoor is None else {"triggered": backdoor.success(outputs(backdoor.triggered(test.x)), test.y)}
 
 
 def fill(
     cells: Sequence[Cell], folder: Path, data: Path | None, processes: int, *, fresh: bool = False
 ) -> Iterator[tuple[Cell, dict[str, Any]]]:
-    """Run the cells whose outcomes are not in the folder yet, in parallel, and yield all outcomes as they are known.
+    """Run the uncached cells in parallel, and yield every cell with its outcome as soon as that is available.
 
     Each outcome also has the cell's labels, its `seed`, and whether it is `reused`. `quorate.studies.cache_key` decides
     what is reused. Runs that can't be identified or could not start are not stored.
 
     Args:
-        folder: created if missing; its `cells.jsonl` has the outcomes of finished cells, and is continued.
+        folder: the cache folder, created if missing; outcomes of finished cells are appended to its `cells.jsonl`.
         processes: the number of parallel runs.
         fresh: whether to run all cells, also those whose outcomes are stored.
     """
@@ -267,6 +270,7 @@ def fill(
 
 
 def _label(cell: Cell, found: Outcome, *, reused: bool) -> Outcome:
+    """Return the outcome with the cell's key, labels and seed, and the `reused` flag added."""
     labels = {"key": cell.key, "partition": cell.partition, "attack": cell.attack, "defence": cell.defence}
     return {**found, **labels, "seed": cell.recipe.seed, "reused": reused}
 
@@ -280,15 +284,14 @@ def run(
     *,
     fresh: bool = False,
 ) -> dict[str, dict[str, dict[str, dict[str, Any]]]]:
-    """Return the cells by partition, attack and defence; see `fill`.
+    """Run the attack matrix, and return the outcomes nested by partition, attack and defence; see `run_cells`.
 
     Args:
-        progress: receives the number of finished runs, and of all.
+        progress: callback that receives the number of finished runs and the total.
 
     Returns:
-        For each cell, `runs` has the outcome of each seed. Beside it are the means of `accuracy`, `loss` and
-        `triggered`, which are None if a run has no value, and the first reason for which a run has `stopped` or
-        `failed`.
+        For each cell, `runs` has the outcome of each seed. The cell also has the means of `accuracy`, `loss` and
+        `triggered`, which are None if a run has no value, and the first reason why a run `stopped` or `failed`.
     """
     outcomes = {}
     for count, (cell, each) in enumerate(fill(cells, folder, data, processes, fresh=fresh), 1):
@@ -304,6 +307,7 @@ def run(
 
 
 def _merge_seeds(runs: Sequence[Outcome]) -> Outcome:
+    """Merge a cell's outcomes for several seeds into their means, keeping the individual outcomes in `runs`."""
     merged = {key: value for each in reversed(runs) for key, value in each.items() if key not in _OF_ONE_RUN}
     for key in merged.keys() & {"accuracy", "loss", "triggered"}:
         values: list[Any] = [each.get(key) for each in runs if key != "triggered" or key in each]

@@ -1,4 +1,4 @@
-"""The tables of attacks and defences, for the terminal and as a page: mean results, and the verdicts."""
+"""Renders an attack matrix for the terminal and as an HTML page: mean results, and a verdict per defence."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from quorate.studies.attack_advice import BROKEN, CLOSE, LEVEL_TEXT, Judgement, 
 from quorate.studies.attack_scores import ACCURACY, Criterion, Row, find_worst_case, list_defences, list_runs
 
 OPENED = "backdoor success"
-_OPENED = "share of triggered test samples that get the attacker's label, in %; lower is better"
+_OPENED = "percentage of triggered test samples that get the attacker's label; lower is better"
 _WORST = "worst of all"
 
 
 def opened(cell: Mapping[str, Any] | None) -> float | None:
-    """Return the success rate of a backdoor; None if there is none, or no model."""
+    """Return a cell's backdoor success rate; None if it has no backdoor or no trained model."""
     share = None if cell is None else cell.get("triggered")
     return None if share is None else float(share)
 
@@ -35,13 +35,13 @@ def table(place: str, rows: Row, free: str, plain: str, criterion: Criterion = A
 
     Args:
         place: the name of the partition of the data.
-        free: the row without any attack.
-        plain: the column of plain averaging, whose value without attack others are compared with.
+        free: the name of the row without an attack.
+        plain: the name of the column of plain averaging, whose value without an attack is the baseline.
     """
     defences, backdoors = list_defences({place: rows}), _backdoors(rows)
     legend = ", ".join(f"{number}: {defence}" for number, defence in enumerate(defences, 1))
     if plain in defences:
-        legend += f"; `{plain}` weights workers by their numbers of samples, the others count all alike"
+        legend += f"; `{plain}` weights workers by their numbers of samples, the other defences weight them equally"
     if backdoors:
         legend += f"; {OPENED}: {_OPENED}"
     drawn = _new_table(f"data: {place}; {_describe_values(rows, criterion)}; x: a run stops", legend)
@@ -108,6 +108,7 @@ def _list_verdicts(found: Judgement) -> tuple[list[str], list[list[str]], str]:
 
 
 def _describe_values(rows: Row, criterion: Criterion) -> str:
+    """Describe the table's values for a title: the metric, its unit or direction, and the number of seeds."""
     seeds = max((len(list_runs(cell)) for row in rows.values() for cell in row.values()), default=1)
     unit = " in %" if criterion.is_share else f" ({'higher' if criterion.higher else 'lower'} is better)"
     return f"test {criterion.name}{unit}, " + ("one seed" if seeds == 1 else f"mean of {seeds} seeds")
@@ -125,6 +126,7 @@ def _format_success(share: float | None) -> Text:
 
 
 def _format_cell(cell: Mapping[str, Any] | None, clean: Sequence[float], criterion: Criterion) -> Text:
+    """Format a cell's mean metric, coloured by how far it falls below the attack-free baseline `clean`."""
     values = criterion.values(cell)
     if not cell or not values:
         return Text("-", "dim")
@@ -136,7 +138,7 @@ def _format_cell(cell: Mapping[str, Any] | None, clean: Sequence[float], criteri
 
 
 def _shade(value: float, clean: Sequence[float], criterion: Criterion) -> float:
-    """Return a value's place on the colour scale from 0 to 1: a share itself, else from untrained to `clean`."""
+    """Map a value to [0, 1] for colouring: a fraction as it is, other metrics from untrained (0) to `clean` (1)."""
     if criterion.is_share:
         return value
     learned = fmean(clean) - criterion.untrained if clean else 0.0
@@ -154,7 +156,7 @@ def write(
     n: int,
     criterion: Criterion = ACCURACY,
 ) -> Path:
-    """Write the page of all tables, and return its path.
+    """Write the attack matrix's HTML report, and return its path.
 
     Args:
         tables: the rows of each partition of the data.
@@ -170,14 +172,16 @@ def write(
 
 
 _Field = tuple[float | None, str, str]
-"""A field of the picture: its place on the colour scale, its text, and a remark."""
+"""A heatmap cell: its position on the colour scale, its text, and a hover remark."""
 
 
 def _picture(place: str, rows: Row, free: str, plain: str, criterion: Criterion) -> Picture:
+    """Plot one data partition's attack-by-defence results as a heatmap."""
     defences, backdoors = list_defences({place: rows}), _backdoors(rows)
     clean = criterion.scores(rows.get(free, {}).get(plain))
 
     def field(values: Sequence[float], remark: str) -> _Field:
+        """Return the colour position, text and hover remark for one cell's per-seed values."""
         if not values:
             return None, "", remark
         mean, spread = fmean(values), f"{criterion.number(min(values))} to {criterion.number(max(values))}"
@@ -215,9 +219,9 @@ def _picture(place: str, rows: Row, free: str, plain: str, criterion: Criterion)
     figure.update_xaxes(side="top", ticks="", showgrid=False, tickangle=-60)
     figure.update_layout(margin={"l": 200 if backdoors else 150, "t": 170, "r": 16, "b": 16})
     reading = (
-        f"The same training under each attack (rows) with each defence (columns): {_describe_values(rows, criterion)}."
-        " Point at a field for its range. An empty field is a run that could not start. Worst of all: the mean of each"
-        " seed's worst value."
+        "The same training run under each attack (rows) with each defence (columns):"
+        f" {_describe_values(rows, criterion)}. Hover over a cell for its range. An empty cell is a run that could not"
+        " start. Worst of all: the mean of each seed's worst value."
     )
     if backdoors:
         reading += f" {criterion.name.capitalize()} does not show a backdoor, so it has a second row: {_OPENED}."

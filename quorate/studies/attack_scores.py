@@ -1,4 +1,4 @@
-"""The scores of an attack matrix: the metric that it is judged by, and each defence's worst case for each seed."""
+"""Scores an attack matrix: the metric to judge by, and each defence's worst case for each seed."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ Condition = tuple[str, str]
 
 @dataclass(frozen=True)
 class Criterion:
-    """The metric that a matrix is judged by.
+    """The metric by which an attack matrix is judged.
 
     Args:
         name: the name of a metric of the task, or "loss".
         higher: whether higher values are better.
         is_share: whether the metric is between 0 and 1, and higher is better, as with accuracy.
-        untrained: the metric's value for the initial model. A metric that is no share has no worst value, so that
-            a run that has stopped or is worse than the initial model gets this score.
+        untrained: the metric's value for the initial model. Unless `is_share`, the metric has no worst possible value,
+            so a run that stopped or is worse than the initial model gets this score.
     """
 
     name: str = "accuracy"
@@ -40,11 +40,12 @@ class Criterion:
 
     @classmethod
     def of(cls, recipe: Recipe, data: Path | None, metric: str | None = None, mode: str | None = None) -> Criterion:
-        """Return the criterion for a recipe, without training it.
+        """Choose the metric for a recipe, and evaluate it on the untrained model.
 
         Args:
             metric: the metric's name; None: accuracy, or else the task's first metric, or else the loss.
-            mode: "max" if higher values are better, "min" if lower ones are; None: as the metric or its name says.
+            mode: "max" if higher values are better, "min" if lower ones are; None: the direction that the metric
+                declares or its name implies.
 
         Raises:
             RecipeError: if the task has no such metric, its direction is unknown, or the model is not replicated.
@@ -64,7 +65,7 @@ class Criterion:
 
     @property
     def sign(self) -> int:
-        """The factor after which higher values are better."""
+        """+1 if higher values are better, otherwise -1."""
         return 1 if self.higher else -1
 
     def value(self, run: Mapping[str, Any]) -> float | None:
@@ -77,7 +78,9 @@ class Criterion:
         return float(found)
 
     def score(self, run: Mapping[str, Any]) -> float | None:
-        """Return the finite value by which a run is compared. A share is at most the failure rate of a backdoor."""
+        """Return a run's finite score for comparisons; None if the run could not start. A metric in [0, 1] is capped at
+        1 - backdoor success rate; any other is never worse than the untrained model's.
+        """
         value = self.value(run)
         if value is None:
             return None
@@ -86,15 +89,15 @@ class Criterion:
         return value if metrics.is_better(value, self.untrained, self.higher) else self.untrained
 
     def values(self, cell: Mapping[str, Any] | None) -> list[float]:
-        """Return the values of a cell, one for each seed; none if any of its runs could not start."""
+        """Return a cell's metric value for each seed; empty if any of its runs could not start."""
         return _complete([self.value(run) for run in list_runs(cell)])
 
     def scores(self, cell: Mapping[str, Any] | None) -> list[float]:
-        """Return the scores of a cell, one for each seed; none if any of its runs could not start."""
+        """Return a cell's score for each seed; empty if any of its runs could not start."""
         return _complete([self.score(run) for run in list_runs(cell)])
 
     def number(self, value: float, decimals: int = 1) -> str:
-        """Format a value without its unit; a share is in per cent."""
+        """Format a value without its unit; a fraction is shown in percent."""
         return f"{100 * value:.{decimals}f}" if self.is_share else f"{value:.3g}"
 
     def text(self, value: float) -> str:
@@ -106,7 +109,7 @@ ACCURACY = Criterion()
 
 
 def require_replicated(training: object) -> Training:
-    """Return the training of a model that each worker holds completely; raise `RecipeError` for any other."""
+    """Return `training` if every worker holds the whole model; otherwise raise `RecipeError`."""
     if not isinstance(training, Training):
         raise RecipeError("attack matrices are for models that are replicated on all workers")
     return training
@@ -118,6 +121,7 @@ def list_runs(cell: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
 
 
 def _complete(values: list[float | None]) -> list[float]:
+    """Return the values, or an empty list if any of them is None."""
     return [] if None in values else [each for each in values if each is not None]
 
 
@@ -128,7 +132,7 @@ def list_defences(tables: Mapping[str, Row]) -> list[str]:
 
 @dataclass(frozen=True)
 class WorstCase:
-    """A defence under the attacks that harm it most.
+    """A defence's scores under the attacks that harm it most.
 
     Args:
         by_seed: the worst score of each seed.
@@ -145,7 +149,7 @@ class WorstCase:
 
 
 def find_worst_case(tables: Mapping[str, Row], defence: str, free: str, criterion: Criterion) -> WorstCase | None:
-    """Return the worst case of a defence; None if it lacks an attack that another defence was measured under.
+    """Return a defence's worst case; None if it has no result for an attack that other defences have results for.
 
     Args:
         tables: the rows of each partition.

@@ -86,13 +86,13 @@ class _Setup:
 
 @dataclass(frozen=True)
 class CacheKey:
-    """The identity of a run's result.
+    """The cache key that identifies a run's result.
 
     Args:
         digest: The key, 32 hexadecimal digits. It is random if the run can't be identified, so that nothing is reused.
         task: The digest of the loaded task and the user's components, which is the `group` for `record_files`.
         unidentified: The reason why the run can't be identified, or "".
-        setup: What another process has to load for the run; None if it exists in this process only.
+        setup: The code and data that another process must load for the run; None if they exist in this process only.
     """
 
     digest: str
@@ -102,7 +102,7 @@ class CacheKey:
 
 
 def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task: Any = None) -> list[CacheKey]:
-    """Return the key of each recipe, and warn of those that can't be identified. Each distinct task is loaded once.
+    """Return each recipe's cache key, and warn about recipes that can't be cached. Each distinct task is loaded once.
 
     Args:
         data: The folder of data sets.
@@ -124,12 +124,12 @@ def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task:
         is_local = any(name.startswith(given.__name__) for name in setup.components)
         keys.append(CacheKey(digest, loaded, reason, None if is_local else setup))
     for reason in dict.fromkeys(key.unidentified for key in keys if key.unidentified):
-        warnings.warn(QuorateWarning(f"results are computed anew, and won't be reused: {reason}"), stacklevel=2)
+        warnings.warn(QuorateWarning(f"results are recomputed, and won't be cached: {reason}"), stacklevel=2)
     return keys
 
 
 def _identify(setup: _Setup, task: Any = None) -> tuple[str, str]:
-    """Return the digest of a task and of the user's components, and ""; or a random one, and the reason."""
+    """Hash a task and the user's components; return (digest, ""), or (random digest, reason) if that is impossible."""
     before, threads, stale = global_generators.states(), torch.get_num_threads(), list_stale()
     torch.set_num_threads(1)  # the last bits of sums depend on it
     try:
@@ -155,7 +155,7 @@ def _identify(setup: _Setup, task: Any = None) -> tuple[str, str]:
 
 
 def _list_components(value: Any) -> Iterator[str]:
-    """Yield the texts in a recipe's tables that have the form `module:name` or `file.py:name`."""
+    """Yield the strings in a recipe's tables that have the form `module:name` or `file.py:name`."""
     if isinstance(value, Mapping | list):
         for each in value.values() if isinstance(value, Mapping) else value:
             yield from _list_components(each)
@@ -166,7 +166,9 @@ def _list_components(value: Any) -> Iterator[str]:
 
 
 def _number_given(value: Any, components: tuple[str, ...]) -> Any:
-    """Return tables in which given objects are numbered by their place: their names count all of the process."""
+    """Replace the names of Python objects passed to the recipe by their index in `components`. Their generated names
+    use a process-wide counter, which would make the cache key unstable.
+    """
     if isinstance(value, Mapping):
         return {key: _number_given(value[key], components) for key in value}
     if isinstance(value, list):
@@ -200,7 +202,7 @@ def _digest_samples(task: Any) -> str:
 
 
 def _probe_model(task: Task, table: Mapping[str, Any]) -> list[Any]:
-    """Return the digests of a task's initial weights, its initial model, and what that computes for two samples.
+    """Return values that fingerprint a task's model: weight digests, the initial model, and its outputs on two samples.
 
     The outputs show what can't be seen in the objects, such as a file that a compiled library reads.
     """
@@ -232,7 +234,7 @@ def _describe_numerics() -> list[Any]:
 
 
 def _describe_environment() -> list[Any]:
-    """Return the versions of all software, and the kind of processor, on which the last bits of results depend."""
+    """Return all software versions and the processor type, which can affect results bit for bit."""
     records = [each for folder in list_site_folders() for each in sorted(Path(folder).glob("*-info"))]
     packages = [(each.name, digest_path(str(each / "RECORD"))) for each in records]  # has a hash of each file
     processor = platform.machine(), torch.backends.cpu.get_cpu_capability()
@@ -241,20 +243,20 @@ def _describe_environment() -> list[Any]:
 
 @functools.cache
 def _digest_quorate() -> str:
-    """Return a digest of Quorate's code: a checkout keeps its version when it is edited."""
+    """Return a digest of Quorate's source files, because editing a checkout does not change its version."""
     return digest_object([digest_path(str(each)) for each in sorted(PACKAGE.rglob("*.py"))])
 
 
 def map_in_processes(
     function: Callable[[Any], Any], items: Sequence[Any], keys: Sequence[CacheKey], processes: int
 ) -> Iterator[tuple[int, Any]]:
-    """Yield the number and the result of each item, as soon as it is known.
+    """Apply `function` to the items in parallel processes, and yield (index, result) as each one finishes.
 
     Other processes load the task and the user's components anew. An item for which they would get something other than
     its key describes, such as a module whose variable was changed in a notebook, is computed in this process.
 
     Args:
-        function: A function of a module, or a `partial` of one.
+        function: A module-level function, or a `partial` of one.
         keys: The key of each item.
         processes: The largest number of items that are computed at once.
     """
@@ -283,12 +285,14 @@ def map_in_processes(
 
 
 def _call_if_same(function: Callable[[Any], Any], job: tuple[CacheKey, Any]) -> list[Any]:
+    """Return `[function(item)]` if this process loads the task that the job's key describes, otherwise `[]`."""
     key, item = job
     return [function(item)] if key.unidentified or _identify_once(key.setup) == key.task else []
 
 
 @functools.cache
 def _identify_once(setup: _Setup) -> str:
+    """Return the digest of a setup's task, computed once per process; "" if the task can't be loaded."""
     with warnings.catch_warnings(), suppress(QuorateError):
         warnings.simplefilter("ignore")  # the first process has shown them
         return _identify(setup)[0]
@@ -298,12 +302,13 @@ def _identify_once(setup: _Setup) -> str:
 def map_recorded(
     function: Callable[[Any], Any], items: Sequence[Any], keys: Sequence[CacheKey], processes: int
 ) -> Iterator[tuple[int, Any, dict[str, str]]]:
-    """Yield the number, the result and the record of files of each item; see `map_in_processes`."""
+    """Like `map_in_processes`, but yield (index, result, record of the files read) for each item."""
     jobs = [(key.task, item) for key, item in zip(keys, items, strict=True)]
     for number, (result, files) in map_in_processes(partial(_call_recorded, function), jobs, keys, processes):
         yield number, result, files
 
 
 def _call_recorded(function: Callable[[Any], Any], job: tuple[str, Any]) -> tuple[Any, dict[str, str]]:
+    """Call `function` on the job's item, and return its result with the record of the files that it read."""
     with record_files(job[0]) as files:
         return function(job[1]), files

@@ -1,4 +1,4 @@
-"""The audit of a finished run for a comparison."""
+"""Runs the privacy audit of a finished run, for a comparison of runs."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from quorate.studies.leakage_report import Leakage
 from quorate.studies.privacy_audit import comparison
 
 AUDITS = Path("audits")
-"""Holds a folder of finished parts for each recipe, the one that `quorate audit` continues from."""
+"""The folder of cached audit results, with a subfolder per recipe; `quorate audit` resumes from the same cache."""
 
 
 def leakage(run: Path, data: Path | None, progress: Callable[[float], None], fresh: bool = False) -> Leakage:
-    """Audit a finished run, or continue its audit.
+    """Run or resume the privacy audit of a finished run, and return its strongest attacks.
 
     Args:
-        run: its folder.
-        data: the folder of data sets; None for that of the run.
-        progress: receives the share that is done.
+        run: the run folder.
+        data: the folder of data sets; None: the one that the run used.
+        progress: callback that receives the completed fraction.
         fresh: Whether to repeat the parts that are stored.
     """
     try:

@@ -14,16 +14,16 @@ from quorate.runs.report.run_record import RunRecord, names
 from quorate.runs.report.table import Cell, drawn
 
 Finding = Mapping[str, Any]
-"""Of an audit; see `quorate.studies.privacy_audit.records`."""
+"""One result of a privacy audit; see `quorate.studies.privacy_audit.records`."""
 
 
 @dataclass(frozen=True)
 class Leakage:
-    """The attacks on a run that are furthest above guessing, whoever can carry them out.
+    """The attacks on a run that beat guessing by the most, across all parties.
 
     Args:
-        samples: the finding about recovered samples; None if no attack fits.
-        membership: that about who is in the training data.
+        samples: the best finding on reconstructing samples; None if no attack applies.
+        membership: the best membership inference finding; None if no attack applies.
         refused: why the run could not be audited; "" if it was.
         reused: The number of attacks whose findings an earlier audit has stored.
     """
@@ -35,19 +35,19 @@ class Leakage:
 
     @classmethod
     def of(cls, findings: Sequence[Finding]) -> Leakage:
-        """Choose among the findings of an audit."""
+        """Select the strongest reconstruction and membership findings of an audit."""
         best = partial(max, key=lambda each: (each["leaks"], each["value"] - each["chance"]), default=None)
         samples = [each for each in findings if each["measure"].endswith(("dB", "%"))]
         inputs = [each for each in samples if not each["target"].startswith("labels")]
         return cls(best(inputs or samples), best([each for each in findings if each["measure"] == "AUC"]))
 
     def tables(self, records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[tuple[Any, ...]]:
-        """Return the table on all runs; see `quorate.runs.report.trade_offs.Finding`."""
+        """Return the report's leakage table for all runs; see `quorate.runs.report.trade_offs.Finding`."""
         reading = " ".join([READING, *(f"{note}." for note in notes(records, found))])
         return [("Leakage", TITLES, cells(records, found), reading, "leak")]
 
     def axes(self, found: Sequence[Leakage]) -> Iterator[tuple[str, list[float | None]]]:
-        """Yield what the attacks reach, if they have one measure."""
+        """Yield a plot axis (title, value per run) for each kind of attack whose metric is the same in all runs."""
         for what in ("samples", "membership"):
             findings = [getattr(each, what) for each in found]
             measures = {finding["measure"] for finding in findings if finding is not None}
@@ -66,15 +66,15 @@ class Leakage:
 TITLES = ("run", "recovered", "guessing", "by", "membership", "guessing")
 CAPTION = "* better than guessing, beyond what chance explains, or exact; stronger attacks may exist"
 READING = (
-    "The best attacks on each run, whoever can carry them out. Recovered: how near a sample comes to the true one; from"
-    " 30 dB on, an image looks like it. Membership: the AUC of telling training samples from others. Guessing: what the"
-    " same party reaches without having seen anything of the run. Red: better than that, beyond what chance explains,"
-    " or a sample was recovered exactly. Stronger attacks may exist."
+    "The best attacks on each run, by any party. Recovered: how close a reconstructed sample is to the true one; from"
+    " 30 dB on, an image looks like the original. Membership: the AUC of telling training samples from others."
+    " Guessing: what the same party achieves without seeing anything of the run. Red: significantly better than"
+    " guessing, or a sample was recovered exactly. Stronger attacks may exist."
 )
 
 
 def cells(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[list[Cell]]:
-    """Return a row per run, an entry per title in `TITLES`; those that leak are marked."""
+    """Return a table row per run, with a cell per title in `TITLES`; values that indicate a leak are marked."""
     return [
         [Cell(name), *_entries(each.samples), *_entries(each.membership)[:2]]
         for name, each in zip(names(records), found, strict=True)
@@ -82,6 +82,7 @@ def cells(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[list[C
 
 
 def _entries(finding: Finding | None) -> list[Cell]:
+    """Return a finding's three table cells: the attack's value, the guessing baseline, and the attacking party."""
     if finding is None:
         return [Cell(units.NOTHING)] * 3
     unit = finding["measure"].partition(", ")[2]
@@ -90,14 +91,14 @@ def _entries(finding: Finding | None) -> list[Cell]:
 
 
 def notes(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[str]:
-    """Return why runs could not be audited, and whose findings were reused."""
+    """Return notes on the runs that could not be audited, and on those whose findings were reused."""
     named = list(zip(names(records), found, strict=True))
     refused = [f"{name} was not audited: {each.refused}" for name, each in named if each.refused]
     return refused + [f"{name}: findings of an earlier audit were reused" for name, each in named if each.reused]
 
 
 def table(records: Sequence[RunRecord], found: Sequence[Leakage]) -> Table:
-    """Return the table for the terminal."""
+    """Return the runs' leakage results as a terminal table."""
     shown = drawn(TITLES, cells(records, found), "bold red")
     shown.caption = CAPTION
     return shown

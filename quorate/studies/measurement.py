@@ -1,4 +1,4 @@
-"""Measures the machines of some ranks: their speed for a recipe's task, links, free memory and power."""
+"""Benchmarks each rank's machine: its speed on a recipe's task, its network links, free memory and power."""
 
 from __future__ import annotations
 
@@ -32,20 +32,21 @@ from quorate.training.training import Training
 
 _BATCH = 32  # samples, of programs that have no such setting
 _MEASURED = "machines.json"
-_FAILED = "its own message says why"  # the reason itself may hold data
+_FAILED = "see its own error message"  # the reason itself may hold data
 
 
 def measure(recipe: Recipe, node: ProcessNode, data: Path | None) -> list[Machine]:
-    """Measure the machines of all ranks, which call this at the same time and get the same result.
+    """Benchmark the machines of all ranks. This is a collective call, and every rank gets the same result.
 
     Raises:
-        QuorateError: if the task can't be loaded or computed here; PeerError if that is so on another rank.
+        QuorateError: if the task can't be loaded or computed on this rank; PeerError if that happens on another rank.
     """
     settings, size = recipe.processes, node.size
     torch.set_num_threads(settings.threads)
     if recipe.plan(size).by_columns:
         raise RecipeError(
-            f"`{recipe.tables['program']['name']}` has data that no machine holds alone, so that none can be timed",
+            f"`{recipe.tables['program']['name']}` splits each sample across machines, so no machine can be timed"
+            " alone",
             "measure with the recipe of another program",
         )
     device = own_device(settings.device, node.rank)
@@ -99,7 +100,9 @@ def _known(value: float) -> float | None:
 
 @contextmanager
 def announced(node: ProcessNode) -> Iterator[None]:
-    """Tell the other ranks if this one fails, so that they can name it."""
+    """If the block raises, report the failure in this rank's heartbeat, so that other ranks can name the failed
+    rank.
+    """
     try:
         yield
     except BaseException:
@@ -110,10 +113,10 @@ def announced(node: ProcessNode) -> Iterator[None]:
 
 
 def require_writable(out: Path | None) -> None:
-    """Refuse a file that can't be written, before anything is measured.
+    """Check that the output file can be written, before anything is measured.
 
     Raises:
-        RunError: with the reason.
+        RunError: if the file can't be written.
     """
     if out is None:
         return
@@ -129,7 +132,7 @@ def require_writable(out: Path | None) -> None:
 
 
 def write(out: Path, recipe: Recipe, machines: Sequence[Machine]) -> Path | None:
-    """Write the cluster file; a file that was there, perhaps written by hand, is kept, and its new path returned."""
+    """Write the cluster file, backing up an existing one as `*.old`; return the backup's path, or None."""
     before = out.with_name(f"{out.name}.old") if out.is_file() else None
     if before is not None:
         write_atomically(before, out.read_bytes())
@@ -138,7 +141,7 @@ def write(out: Path, recipe: Recipe, machines: Sequence[Machine]) -> Path | None
 
 
 def text(recipe: Recipe, machines: Sequence[Machine]) -> str:
-    """Return the cluster file of measured machines."""
+    """Return the contents of a cluster file that describes the measured machines."""
     now, batch = datetime.datetime.now(datetime.UTC), recipe.tables["program"].get("batch", _BATCH)
     hosts = list(dict.fromkeys(machine.host for machine in machines))
     where = f"{len(machines)} processes of {hosts[0]}" if len(hosts) == 1 else f"{len(machines)} ranks"
@@ -154,12 +157,12 @@ def text(recipe: Recipe, machines: Sequence[Machine]) -> str:
 
 
 def facts(machines: Sequence[Machine]) -> list[dict[str, Any]]:
-    """Return the machines for JSON, by rank, in seconds, bytes and watts."""
+    """Return each rank's machine as a JSON-serializable dict, in seconds, bytes and watts."""
     return [{"rank": rank, **machine.model_dump()} for rank, machine in enumerate(machines)]
 
 
 def on_processes(path: Path, size: int, data: Path | None) -> list[Machine]:
-    """Measure this machine with as many processes as a run would have."""
+    """Benchmark this machine by launching `size` local processes, and return a `Machine` for each rank."""
 
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
         private = Path(folder)
@@ -170,7 +173,7 @@ def on_processes(path: Path, size: int, data: Path | None) -> list[Machine]:
 
 
 def as_process(recipe: Recipe, rank: int, size: int, private: Path, data: Path | None) -> None:
-    """Take part as one of the processes of `on_processes`; the store is a file in their private folder."""
+    """Run one rank of `measure_locally`; the ranks meet through a file store in the folder `private`."""
     timeout = recipe.processes.timeout
     store = join(rank, size, FileStore(str(private / "store"), size), "127.0.0.1", "cpu", timeout)
     try:

@@ -56,11 +56,11 @@ class Unidentified(Exception):
 
 
 class _Unreadable(Unidentified):
-    """The same, while the name of the variable that holds the object is not known."""
+    """An `Unidentified` error that does not yet name the variable holding the object."""
 
 
 def digest_object(value: Any, folders: Sequence[Path] = (), stale: Mapping[str, str] | None = None) -> str:
-    """Return the SHA-256 of an object, of all that it refers to, and of the files that its strings and paths name.
+    """Return the SHA-256 of an object, everything it refers to, and the files that its strings and paths name.
 
     Modules of the user that its functions would import are imported.
 
@@ -80,7 +80,7 @@ def digest_object(value: Any, folders: Sequence[Path] = (), stale: Mapping[str, 
 
 
 class _Digester:
-    """Walks through objects, and hashes what it finds."""
+    """Recursively feeds an object graph into a SHA-256 hash."""
 
     def __init__(self, folders: Sequence[Path], stale: Mapping[str, str]) -> None:
         self.hash, self._folders, self._stale = hashlib.sha256(), folders, stale
@@ -90,6 +90,7 @@ class _Digester:
         self.hash.update(ascii(words).encode())
 
     def _require_current(self, module: Any) -> None:
+        """Raise `Unidentified` if the named module's file has changed since it was imported."""
         if module in self._stale:
             raise Unidentified(
                 f"`{self._stale[module]}` has changed since it was imported, and Python still runs its old code;"
@@ -97,12 +98,14 @@ class _Digester:
             )
 
     def _add_all(self, label: str, values: Iterable[Any]) -> None:
+        """Hash a label followed by each of the values."""
         self._write(label)
         for each in values:
             self.add(each)
         self._write("end")
 
     def _add_named(self, values: Mapping[str, Any]) -> None:
+        """Hash names and their values in sorted order; an unreadable value is reported with its name."""
         for name in sorted(values):
             self._write(name)
             try:
@@ -112,6 +115,7 @@ class _Digester:
         self._write("end")
 
     def add(self, value: Any) -> None:
+        """Hash any value; an object that was seen before is hashed as a back-reference."""
         kind = type(value)
         if kind in _PLAIN:
             self._write(value)
@@ -134,6 +138,7 @@ class _Digester:
             self._add_new(value)
 
     def _add_text(self, text: str) -> None:
+        """Hash a string and, if it is the path of an existing file, the file's contents."""
         self._write(text)
         # Compiled libraries read files unnoticed. A log is an output, which every run changes.
         if len(text) < 1024 and re.search(r"\w\.\w+$|/\w", text) and not text.endswith(".log"):
@@ -141,6 +146,7 @@ class _Digester:
             self._write([record_file(path) for path in paths if os.path.isfile(path)])
 
     def _add_new(self, value: Any) -> None:
+        """Hash an object that has not been seen before, according to its type."""
         if type(value) is list:
             self._add_all("list", value)
         elif type(value) in (dict, MappingProxyType):
@@ -165,12 +171,13 @@ class _Digester:
             self._add_all("object", _list_state(value))
 
     def _add_code(self, code: CodeType) -> None:
-        """Add what a code object does, without its file and line numbers."""
+        """Hash a code object's bytecode, names and constants, without its file name and line numbers."""
         arguments = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
         self._write(code.co_code, code.co_exceptiontable, code.co_names, code.co_varnames, code.co_freevars, arguments)
         self._add_all("constants", code.co_consts)
 
     def _add_function(self, function: FunctionType) -> None:
+        """Hash a library function by name, and a user's function by its code, defaults, closure and globals."""
         module = function.__globals__.get("__name__")
         self._write("function", _strip_suffix(module), function.__qualname__)
         self._require_current(module)
@@ -188,7 +195,7 @@ class _Digester:
             self._add_globals(function)
 
     def _add_globals(self, function: FunctionType) -> None:
-        """Add the globals, modules and environment variables that a function of the user names."""
+        """Hash the globals, modules and environment variables that a user's function refers to."""
         codes, scope = list(_walk_code(function.__code__)), function.__globals__
         steps = [step for code in codes for step in dis.get_instructions(code)]
         loaded = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
@@ -212,7 +219,7 @@ class _Digester:
             self._write(sys.argv)
 
     def _add_attributes(self, values: Iterable[Any], names: set[str], visited: set[int]) -> None:
-        """Add those attributes of the user's modules among some values that a function may use."""
+        """For each user module in `values`, hash the attributes that a function referring to `names` may use."""
         for module in values:
             if isinstance(module, ModuleType) and not _is_library(module.__name__) and id(module) not in visited:
                 used = {
@@ -224,7 +231,7 @@ class _Digester:
                 self._add_attributes(used.values(), names, visited | {id(module)})
 
     def _add_module(self, module: ModuleType) -> None:
-        """Add a module's name and, of a user's module, the constants: it may be passed on as a configuration."""
+        """Hash a module's name and, for a user's module, its constants, since it may serve as a configuration."""
         self._write("module", _strip_suffix(module.__name__))
         self._require_current(module.__name__)
         if not _is_library(module.__name__):
@@ -232,6 +239,7 @@ class _Digester:
             self._add_named({name: v for name, v in vars(module).items() if name[:1] != "_" and type(v) in plain})
 
     def _add_class(self, kind: type) -> None:
+        """Hash a library class by name, and a user's class by its bases and members."""
         self._write("class", _strip_suffix(kind.__module__), kind.__qualname__)
         self._require_current(kind.__module__)
         is_compiled = not any(isinstance(each, FunctionType) for each in vars(kind).values())
@@ -245,7 +253,7 @@ def _list_state(value: Any) -> list[Any]:
     """Return the objects that make up an instance.
 
     Raises:
-        Unidentified: if its class does not tell them.
+        Unidentified: if the instance's state can't be read through the pickle protocol.
     """
     kind = type(value)
     if isinstance(value, MethodType):
@@ -288,6 +296,7 @@ def _list_state(value: Any) -> list[Any]:
 
 
 def _strip_suffix(module: Any) -> str:
+    """Return a module's name without the process-specific suffix that the registry adds to user modules."""
     return _PROCESS_SUFFIX.sub(r"\1", str(module))
 
 
@@ -305,7 +314,7 @@ def _is_library(name: Any) -> bool:
 
 
 def _is_importable(value: Any) -> bool:
-    """Return whether a function or class is found again by its name."""
+    """Return whether looking up a function or class by its module and qualified name gives the same object."""
     found: Any = sys.modules.get(value.__module__)
     for name in value.__qualname__.split("."):
         found = getattr(found, name, None)
@@ -320,7 +329,7 @@ def _walk_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def _import_named(steps: Sequence[dis.Instruction], package: str | None) -> dict[str, ModuleType]:
-    """Import the user's modules that the `import` statements among some instructions name, and return them by name."""
+    """Import the user modules named by `import` statements in the bytecode `steps`, and return them by name."""
     steps, found = [step for step in steps if step.opname != "EXTENDED_ARG"], dict[str, ModuleType]()
     for number, step in enumerate(steps):
         if step.opname != "IMPORT_NAME":

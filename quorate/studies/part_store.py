@@ -12,10 +12,10 @@ from quorate.core.locks import locked
 
 
 class PartStore:
-    """Finished parts in `lines`, by name. A part whose line is damaged is missing, and so is computed again.
+    """A JSON Lines cache of a study's finished parts, held by name in `lines`. Damaged lines are skipped.
 
     Args:
-        path: of the file, which is created with the first part.
+        path: path of the file, which is created when the first part is added.
         name: the key that names the part in each line.
         common: keys and values that each line begins with; lines with other values are ignored.
     """
@@ -25,7 +25,7 @@ class PartStore:
         self.lines = {line[name]: line for line in read_lines(path, warn=False) if common.items() <= line.items()}
 
     def add(self, line: Mapping[str, Any]) -> None:
-        """Store a part, in place of an earlier one of its name; raise `WriteError` if that is not possible."""
+        """Store a finished part, replacing any with the same name; raise `WriteError` if it can't be written."""
         self.lines[line[self._name]] = whole = {**self._common, **line}
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)

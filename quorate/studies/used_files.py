@@ -76,7 +76,7 @@ def _digest_content(path: str, version: tuple[int, ...]) -> str:
 
 @functools.lru_cache(maxsize=1 << 10)
 def _digest_secret(name: str, value: str | None) -> str:
-    """Return the digest of a variable. It may hold a password, so the hash is one that makes guessing slow."""
+    """Hash an environment variable's value with scrypt, which slows down guessing in case it is a password."""
     if value is None:
         return ""
     return hashlib.scrypt(os.fsencode(value), salt=os.fsencode(name), n=1 << 14, r=8, p=1, dklen=16).hex()
@@ -95,6 +95,9 @@ class _Recording:
         self._seen, self._in_folder = set[str](), Counter[str]()
 
     def add(self, path: str, is_written: bool = False) -> None:
+        """Record the digest of a file or environment variable that was read; skip written, library and ignored
+        files.
+        """
         if path in self._seen or path.startswith(self.ignored):
             return
         self._seen.add(path)
@@ -120,8 +123,8 @@ def record_files(
     """Yield the digests of the user's modules and of the files that are read within the context, by their paths.
 
     Args:
-        group: The name of computations with the same code, which inherit each other's files within a process;
-            "" for none.
+        group: The name shared by computations with the same code, which inherit each other's files within a process; ""
+            for none.
         on_file: A function that receives each path and digest as soon as they are known; a later call overrides.
         ignore: A folder of outputs.
     """
@@ -145,14 +148,14 @@ def record_files(
 
 
 def record_file(path: str) -> str:
-    """Add a file to the records that are being made, and return its digest."""
+    """Add a file to all active recordings, and return its digest."""
     for recording in list(_recordings):
         recording.add(os.path.abspath(path))
     return digest_path(path)
 
 
 def remember_loaded(group: str, paths: Iterable[str]) -> None:
-    """Note the files from which the key of a group was computed, as they are now."""
+    """Store the current digests of the files from which a group's cache key was computed."""
     _loaded[group] = {path: digest_path(path) for path in paths if not path.startswith(VARIABLE)}
 
 
@@ -173,6 +176,7 @@ def _install_hook() -> None:
 
 
 def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Audit hook: report opened and renamed files to all active recordings, and exclude temporary folders."""
     if not _recordings or event not in _EVENTS or getattr(_thread, "is_busy", False):
         return
     named = arguments[1 if event == "os.rename" else 0]

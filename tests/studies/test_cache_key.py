@@ -198,7 +198,7 @@ def test_other_versions_and_numerical_settings_have_other_keys(tmp_path, monkeyp
 )
 def test_what_cannot_be_identified_runs_in_a_folder_of_its_own_and_says_why(cell, reason):
     recipe = run_cells(NOTEBOOK + cell)
-    with pytest.warns(QuorateWarning, match=f"won't be reused: .*{reason}"):
+    with pytest.warns(QuorateWarning, match=f"won't be cached: .*{reason}"):
         first, second = (carry_out([recipe])[0] for _ in range(2))
     assert first.folder != second.folder
     assert not second.reused

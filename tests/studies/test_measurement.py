@@ -49,5 +49,5 @@ def test_a_file_that_can_t_be_written_is_refused_before_anything_is_measured(tmp
 
 
 def test_a_party_s_columns_can_t_be_timed_alone():
-    with pytest.raises(RecipeError, match="`vertical_split_learning` has data that no machine holds alone"):
+    with pytest.raises(RecipeError, match="`vertical_split_learning` splits each sample across machines"):
         measure(load(Path("vertical_split_learning")), SimpleNamespace(size=3, rank=0), None)

@@ -1,4 +1,4 @@
-"""Writes the best strategy as a recipe that runs as it is."""
+"""Writes the best strategy as a ready-to-run recipe file."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ _MARK = "# Written by `quorate advise`"
 
 
 def place_of(path: Path, out: Path | None) -> Path:
-    """Return where the recipe will be written: beside the user's own, which may name files, or here for a ready one.
+    """Return the path at which the advised recipe will be written. By default it is next to the user's recipe, so that
+    relative paths stay valid, or in the current folder for a bundled recipe.
 
     Args:
-        path: of the user's recipe, or the name of a ready one.
-        out: a folder that the user has named.
+        path: path of the user's recipe, or the name of a bundled recipe.
+        out: output folder given by the user, which overrides the default.
 
     Raises:
         RunError: if there is another file of that name.
@@ -36,10 +37,10 @@ def place_of(path: Path, out: Path | None) -> Path:
 
 
 def write_recipe(advice: Advice, place: Path) -> Path:
-    """Write the best strategy's recipe, and return its path.
+    """Write the best strategy's recipe to the path `place`, and return that path.
 
     Raises:
-        QuorateError: if it can't be written, or names files that are not beside it.
+        QuorateError: if the recipe can't be written, or refers to files that are not in its folder.
     """
     text = written(tables_of_best(advice), comment(advice))
     parse(text, place.stem, place.resolve().parent)
@@ -49,7 +50,7 @@ def write_recipe(advice: Advice, place: Path) -> Path:
 
 
 def tables_of_best(advice: Advice) -> Tables:
-    """Return the tables of a run that ends with the goal, and is evaluated on the test data."""
+    """Return the best strategy's recipe tables, set to stop at the goal's step and to evaluate on test data."""
     best = advice.best
     tables = best.strategy.tables
     program = {key: value for key, value in tables["program"].items() if key != "epochs"}
@@ -59,12 +60,14 @@ def tables_of_best(advice: Advice) -> Tables:
 
 
 def comment(advice: Advice) -> str:
-    """Return what the recipe is for."""
+    """Return the advised recipe's header comment, which states the strategy, the goal and the cost."""
     best, objective = advice.best, objectives_of(advice.recipe.cluster)[advice.least]
     cost = f"{objective.title} {objective.write(best.own_costs[advice.least])}"
     lines = [f"{advice.recipe.name} by {best.strategy.name}: {advice.goal}, {cost}."]
     if best.strategy.left_out:
-        lines.append(f"Ranks are numbered anew, without {_ranks(best.strategy.left_out)}; the others have its data.")
+        lines.append(
+            f"Ranks are renumbered without {_ranks(best.strategy.left_out)}, whose data go to the other workers."
+        )
     return "\n".join([*lines, f"{_MARK.removeprefix('# ')} for the machines in [cluster]."])
 
 

@@ -1,4 +1,4 @@
-"""What a run has cost at a moment: seconds, bytes, energy, money and CO2, as one of which is to be least."""
+"""The costs of a run that `quorate advise` can minimize: time, bytes, energy, money and CO2."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
 Costs = dict[str, float | None]
-"""By the names in `OBJECTIVES`; None if it is not known."""
+"""Costs by objective name (see `OBJECTIVES`); a cost is None if it is unknown."""
 
 
 @dataclass(frozen=True)
 class Objective:
-    """A cost that can be the least.
+    """A cost that can be minimized, and how to display it.
 
     Args:
-        title: of its column.
-        axis: of its axis in a figure.
-        write: returns it as text.
+        title: column heading in tables.
+        axis: axis label in figures.
+        write: function that formats a value as text.
     """
 
     title: str
@@ -44,17 +44,17 @@ OBJECTIVES = {
 
 
 def objectives_of(cluster: Cluster) -> dict[str, Objective]:
-    """Return `OBJECTIVES` with the currency of a cluster."""
+    """Return `OBJECTIVES`, with money formatted in the cluster's currency."""
     currency = cluster.currency
     axis = f"money ({currency})" if currency else "money"
     return OBJECTIVES | {"money": Objective("money", axis, partial(units.money, currency=currency))}
 
 
 def require_objective(name: str, cluster: Cluster) -> None:
-    """Refuse an objective that does not exist, or that the machines' description says nothing about.
+    """Validate that the objective exists and, for "money", that the cluster specifies a price.
 
     Raises:
-        RecipeError: with what to type instead.
+        RecipeError: if the objective is unknown, or no price is given.
     """
     if name not in OBJECTIVES:
         raise RecipeError(f"there is no objective `{name}`", suggestion(name, OBJECTIVES))
@@ -65,10 +65,10 @@ def require_objective(name: str, cluster: Cluster) -> None:
 
 
 def costs_of_step(recipe: Recipe, training: Training) -> Costs:
-    """Forecast what a step of a recipe costs.
+    """Forecast the costs of one training step of a recipe.
 
     Args:
-        training: of the recipe.
+        training: the `Training` built from the recipe.
 
     Raises:
         QuorateError: if the program can't run.
@@ -85,10 +85,10 @@ def costs_of_step(recipe: Recipe, training: Training) -> Costs:
 
 
 def costs_at(cluster: Cluster, trace: Trace, now: float) -> Costs:
-    """Return what a run has cost until now.
+    """Return a run's accumulated costs up to the time `now`.
 
     Args:
-        now: seconds of its clock.
+        now: time on the run's clock, in seconds.
     """
     workers = [
         {

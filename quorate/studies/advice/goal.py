@@ -1,4 +1,4 @@
-"""What a training has to reach: a level of a measure, or a number of steps."""
+"""The goal that a training run must reach: a metric value, or a number of steps."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _LONGER = 3  # times the recipe's steps: what a strategy may need that learns le
 
 @dataclass(frozen=True)
 class Goal:
-    """A goal.
+    """The goal that every strategy must reach: a metric value within a step budget, or a number of steps.
 
     Args:
-        target: a measure and its level; None: all steps are to be done.
-        steps: that a strategy may take, or has to.
+        target: the metric and the value to reach; None if the goal is to complete all steps.
+        steps: maximum number of steps or, without a target, the required number.
     """
 
     target: Target | None
@@ -28,33 +28,35 @@ class Goal:
     def parse(
         cls, text: str, steps: int, measures: Collection[str], declared: Mapping[str, bool] | None = None
     ) -> Goal:
-        """Read `accuracy=0.95`, `loss=0.2` or `steps=1000`.
+        """Parse a goal such as `accuracy=0.95`, `loss=0.2` or `steps=1000`.
 
         Args:
-            steps: of the recipe.
-            measures: of the task, by their names.
+            steps: number of steps in the recipe.
+            measures: names of the task's metrics.
             declared: directions that the task's metrics declare, by name.
 
         Raises:
-            QuorateError: if it is of another form, or the task has no such measure, or its direction is unknown.
+            QuorateError: if the text is malformed, the task has no such metric, or the metric's direction is unknown.
         """
         target = Target.parse(text)
         if target.measure == _STEPS:
             if target.level < 1 or target.level != int(target.level):
-                raise RecipeError(f"`{text}` is no number of steps", "--target steps=1000")
+                raise RecipeError(f"`{text}` is not a valid number of steps", "--target steps=1000")
             return cls(None, int(target.level))
         name = _LOSS if target.measure == "loss" and "loss" not in measures else target.measure
         if name not in measures:
             known = [*("loss" if each == _LOSS else each for each in measures), _STEPS]
-            raise RecipeError(f"the task does not measure `{target.measure}`", suggestion(target.measure, known))
+            raise RecipeError(f"the task has no metric `{target.measure}`", suggestion(target.measure, known))
         return cls(Target(name, target.level, target.mode).with_direction(declared), _LONGER * steps)
 
     @classmethod
     def of(cls, measures: Mapping[str, float], steps: int) -> Goal:
-        """Return the goal to be as good as a run with these measures: its accuracy, or else its loss."""
+        """Return the goal of matching a run with these metrics: its accuracy if it has one, otherwise its loss."""
         name = "accuracy" if "accuracy" in measures else _LOSS
         if name not in measures:
-            raise RecipeError("the task has no test data, so nothing can be reached", "--target steps=1000")
+            raise RecipeError(
+                "the task has no test data, so there is no metric to use as a target", "--target steps=1000"
+            )
         return cls(Target(name, measures[name]), _LONGER * steps)
 
     def __str__(self) -> str:
@@ -64,5 +66,5 @@ class Goal:
         return f"{name} {self.target.level:.4g}"
 
     def reached(self, measures: Mapping[str, float]) -> bool:
-        """Return whether measures reach the level; steps are never reached before the end."""
+        """Return whether the metrics reach the target; always False if the goal is a number of steps."""
         return self.target is not None and self.target.reached(measures.get(self.target.measure))

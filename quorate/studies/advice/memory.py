@@ -1,4 +1,4 @@
-"""Refuses strategies whose workers need more memory than their machines have, where [cluster] says it.
+"""Rejects strategies whose workers need more memory than [cluster] specifies for their machines.
 
 The estimate is that of `quorate check`; pipelines are checked when they are cut (`quorate.runs.pipelines.memory`).
 """
@@ -15,16 +15,16 @@ from quorate.training.training import Training
 
 
 def require_memory(recipe: Recipe, training: Training) -> None:
-    """Refuse a recipe that does not fit into the machines' memory.
+    """Raise if the recipe's estimated memory use exceeds the memory of the smallest machine.
 
     Args:
-        training: of the recipe.
+        training: the `Training` built from the recipe.
 
     Raises:
-        RecipeError: naming the machine with the least.
+        RecipeError: if the recipe does not fit; the message names the machine with the least memory.
     """
     if is_pipeline(recipe) or (smallest := find_smallest_machine(recipe)) is None:
         return
     found, (available, rank) = forecast_loaded(recipe, recipe.workers, training), smallest
     if found is not None and (needed := found.trainer.tensors) > available:
-        raise RecipeError(f"takes at least {units.size(needed)} of memory, and rank {rank} has {units.size(available)}")
+        raise RecipeError(f"needs at least {units.size(needed)} of memory, but rank {rank} has {units.size(available)}")

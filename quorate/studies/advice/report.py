@@ -1,4 +1,4 @@
-"""What `quorate advise` has found: the ranking, the reasons, and the trade-off between two costs."""
+"""The report of `quorate advise`: the ranking, its explanation, and the trade-off between two costs."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def _objectives(advice: Advice) -> dict[str, Objective]:
 
 
 def _columns(advice: Advice) -> list[str]:
-    """Return the names of the costs that are known, the one that is to be least first."""
+    """Return the names of the known costs, starting with the one being minimized."""
     known = [name for name in OBJECTIVES if advice.best.costs.get(name) is not None]
     return sorted(known, key=lambda name: name != advice.least)
 
 
 def _measure(advice: Advice, outcome: Outcome) -> str:
-    """Return what a model is worth if all have done the same number of steps; else the number of steps."""
+    """Format the ranking's last cell: accuracy or loss if the goal is a step count, otherwise the steps needed."""
     measures = outcome.measures or {}
     name = "accuracy" if "accuracy" in measures else "test_loss"
     return f"{measures[name]:.4f}" if advice.goal.target is None and name in measures else units.count(outcome.steps)
@@ -49,6 +49,7 @@ def _heads(advice: Advice) -> list[str]:
 
 
 def _cells(advice: Advice, outcome: Outcome) -> list[str]:
+    """Format a strategy's cells in the ranking: its costs, then its metric or number of steps."""
     return [
         *(_objectives(advice)[name].write(outcome.costs.get(name)) for name in _columns(advice)),
         _measure(advice, outcome),
@@ -56,7 +57,7 @@ def _cells(advice: Advice, outcome: Outcome) -> list[str]:
 
 
 def table(advice: Advice) -> Table:
-    """Return the ranking for the terminal: the cheapest strategies, and the recipe as it is."""
+    """Return the ranking as a terminal table: the cheapest strategies, and the unchanged recipe."""
     drawn = Table(box=None, pad_edge=False)
     drawn.add_column("")
     drawn.add_column("strategy")
@@ -71,7 +72,7 @@ def table(advice: Advice) -> Table:
 
 
 def others(advice: Advice) -> list[str]:
-    """Return lines on strategies that are not in the ranking, those of one reason together."""
+    """Return lines that explain why strategies are not in the ranking, grouped by reason."""
     groups = defaultdict[str, list[str]](list)
     for outcome in advice.outcomes:
         if outcome.status in ("stopped", "missed"):
@@ -84,12 +85,12 @@ def others(advice: Advice) -> list[str]:
     return [
         *lines[:_OTHERS],
         *([f"-  {hidden} more in the report"] if hidden > 0 else []),
-        *([f"-  {count} others: not simulated, since by forecast they cost more"] if count else []),
+        *([f"-  {count} others: not simulated, because they are forecast to cost more"] if count else []),
     ]
 
 
 def _last(advice: Advice, outcome: Outcome) -> str:
-    """Return how far a simulation has come."""
+    """Format the target metric and the cost at a simulation's last evaluation."""
     target, objective = advice.goal.target, _objectives(advice)[advice.least]
     value = None if target is None else (outcome.measures or {}).get(target.measure)
     came = "" if target is None or value is None else f"{target.measure.replace('test_loss', 'loss')} {value:.4g}, "
@@ -97,17 +98,17 @@ def _last(advice: Advice, outcome: Outcome) -> str:
 
 
 def reasons(advice: Advice) -> list[str]:
-    """Return why the first choice is the first, and what is to be known about it."""
+    """Return sentences that explain why the best strategy wins, with any caveats."""
     best, before, objective = advice.best, advice.as_it_is, _objectives(advice)[advice.least]
     lines = []
     if best is before:
         lines.append("No other strategy is cheaper than the recipe as it is.")
     elif before.steps and before.status != "refused":
         each = [(one.own_costs[advice.least] or 0.0) / one.steps for one in (best, before)]
-        kept = "would need" if before.status == "reached" else "had not got there after"
+        kept = "would need" if before.status == "reached" else "had not reached the goal after"
         step = f"{objective.write(each[0])} instead of {objective.write(each[1])}"
         if advice.least == "money" and each[1] > 0:  # of a step, it is mostly less than a cent
-            step = f"{100 * each[0] / each[1]:.2g} % of what it does in the recipe as it is"
+            step = f"{100 * each[0] / each[1]:.2g} % of a step of the recipe as it is"
         lines.append(
             f"A step costs {step}, and {best.steps} steps are enough, where the recipe as it is {kept} {before.steps}."
         )
@@ -118,12 +119,12 @@ def reasons(advice: Advice) -> list[str]:
     described = max((rank for node in advice.recipe.cluster.node for rank in node.ranks), default=0) + 1
     if described > advice.recipe.workers:
         lines.append(
-            f"The cluster describes {described} machines, and only the first {advice.recipe.workers} are workers;"
-            f" --workers {described} takes all."
+            f"The cluster describes {described} machines, but only the first {advice.recipe.workers} are workers;"
+            f" --workers {described} uses all of them."
         )
     if advice.alone is not None:
         cost = objective.write(advice.alone.costs[advice.least])
-        lines.append(f"If all data may lie on one machine, {advice.alone.strategy.name} is cheaper still: {cost}.")
+        lines.append(f"If all data may be kept on one machine, {advice.alone.strategy.name} is cheaper still: {cost}.")
     several = [str(place) for place, each in enumerate(advice.ranking, start=1) if each.seeds > 1]
     if several:
         lines.append(f"Costs are means over {best.seeds} seeds in row{'s' * (len(several) > 1)} {', '.join(several)}.")
@@ -143,7 +144,7 @@ def reasons(advice: Advice) -> list[str]:
 
 
 def write(advice: Advice, to: Path) -> Path:
-    """Write the report, and return its path.
+    """Write the HTML report, and return its path.
 
     Raises:
         QuorateError: if it can't be written.
@@ -155,6 +156,7 @@ def write(advice: Advice, to: Path) -> Path:
 
 
 def _ranking(advice: Advice) -> str:
+    """Render the report's HTML section with the ranking and its explanation."""
     rows = [
         [f"{place}. {one.strategy.name}", *_cells(advice, one)] for place, one in enumerate(advice.ranking, start=1)
     ]
@@ -163,6 +165,7 @@ def _ranking(advice: Advice) -> str:
 
 
 def _rest(advice: Advice) -> str:
+    """Render the report's HTML section on the strategies that are not in the ranking."""
     objective = _objectives(advice)[advice.least]
     rows = [
         [
@@ -174,15 +177,16 @@ def _rest(advice: Advice) -> str:
         if one.status != "reached"
     ]
     reading = (
-        "Stopped: the simulation ended when it had cost more than the best by a margin. Forecast: what the strategy"
-        " costs at least, if it learns as fast as the quickest; that was too much for a simulation."
+        "Stopped: the simulation was ended once its cost clearly exceeded the best strategy's. Forecast: the strategy"
+        " was not simulated, because it would cost too much even if it converged in as few steps as the fastest one;"
+        " the cost shown is that lower bound."
     )
-    heads, left = ["strategy", objective.title, "why not"], {"style": "text-align: left"}
+    heads, left = ["strategy", objective.title, "reason"], {"style": "text-align: left"}
     return Markup(macros().table_section("Other strategies", heads, rows, [reading], "text", left))
 
 
 def trade_off(advice: Advice) -> Picture:
-    """Draw the strategies that reach the goal by two costs, with the Pareto front: what none beats in both."""
+    """Plot the strategies that reach the goal by pairs of costs, and highlight the Pareto front."""
     known = _columns(advice)
     pairs = [(known[0], other) for other in known[1:] if other != "co2"][:2]
     title = "Trade-off"
@@ -208,14 +212,14 @@ def trade_off(advice: Advice) -> Picture:
             positive = all((one.costs[axis] or 0.0) > 0 for one in advice.ranking)
             update(title_text=_axis(advice, axis), type="log" if positive else "linear", row=1, col=column)
     reading = (
-        "A point per strategy that reaches the goal; further left and further down is cheaper. No strategy beats one on"
-        f" the Pareto front in both costs. On the left, these are: {fronts[0]}."
+        "Each point is a strategy that reaches the goal; further left and further down is cheaper. No strategy beats"
+        f" one on the Pareto front in both costs. In the left plot, the front consists of: {fronts[0]}."
     )
     return Picture(title, figure, reading)
 
 
 def pareto_front(points: Sequence[tuple[float, float, str]]) -> list[tuple[float, float, str]]:
-    """Return the points than which no other is smaller in one coordinate, and not larger in the other."""
+    """Return the non-dominated points: no other point is smaller in one coordinate and no larger in the other."""
     return [
         each for each in points if not any(a <= each[0] and b <= each[1] and (a, b) != each[:2] for a, b, _ in points)
     ]

@@ -1,8 +1,8 @@
-"""Finds the cheapest strategy: forecasts what a step of each costs, and simulates the most promising ones.
+"""Finds the cheapest strategy: forecasts each strategy's cost per step, and simulates the most promising ones.
 
-The recipe as it is comes first. Then strategies are simulated in the order of their expected costs. One that would cost
-more than the best even if it learned as fast as any other is not simulated, and a simulation ends as soon as it costs
-more than the best by a margin. Luck can halve a cost, so the first choice is confirmed with further seeds.
+The unchanged recipe is simulated first, then the other strategies in order of expected cost. A strategy is skipped if
+it would cost more than the best one even when converging in as few steps as any other, and a simulation ends as soon as
+its cost exceeds the best by a margin. A lucky seed can halve a cost, so the winner is confirmed with further seeds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from quorate.studies.advice.strategies import AS_IT_IS, Strategy, alone, require
 from quorate.studies.advice.trial import simulate
 
 Progress = Callable[[float, dict[str, float]], None]
-"""Receives the share of strategies that are decided, and the measures of the latest evaluation."""
+"""Callback that receives the fraction of strategies decided so far, and the metrics of the latest evaluation."""
 Status = Literal["reached", "stopped", "missed", "forecast", "refused"]
 
 _MISSED: Status = "missed"
@@ -42,16 +42,16 @@ _UNLUCKY = 4.0  # times the least cost, at which a simulation with another seed 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a strategy.
+    """The search's result for one strategy.
 
     Args:
-        status: "reached": its costs are those of a run that ends with the goal; "stopped": it cost more than others;
-            "missed": all steps were not enough; "forecast": it was not simulated, and costs at least so much;
-            "refused": it can't work.
-        steps: that the run takes, or had done.
-        why: it is not in the ranking.
-        seeds: over which costs are the mean.
-        own: the costs with the recipe's own seed, if there are several.
+        status: "reached": the costs are those of a run that ends at the goal; "stopped": it cost more than other
+            strategies; "missed": it did not reach the goal within the step budget; "forecast": it was not simulated,
+            and the costs are a lower bound; "refused": it can't run.
+        steps: number of steps that the run needs, or had completed when it ended.
+        why: reason why the strategy is not in the ranking.
+        seeds: number of seeds over which the costs are averaged.
+        own: the costs with the recipe's own seed, if several seeds were run.
     """
 
     strategy: Strategy
@@ -71,16 +71,16 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Advice:
-    """The result of a search.
+    """The result of a search for the cheapest strategy.
 
     Args:
-        recipe: the user's.
-        given: whether the user has set the goal; otherwise it is what the recipe reaches as it is.
+        recipe: the user's recipe.
+        given: whether the user set the goal; otherwise the goal is the result of the unchanged recipe.
         least: the name of the cost by which strategies are ranked.
-        outcomes: the ranking, then all others.
-        evaluate: steps between evaluations of the best.
-        simulated: steps of single workers.
-        alone: the training on one machine, if that is cheaper still.
+        outcomes: the ranked outcomes, followed by all others.
+        evaluate: the best strategy's evaluation interval, in steps.
+        simulated: number of simulated steps, summed over all workers.
+        alone: the outcome of training on a single machine, if that is cheaper than the best strategy.
         reused: The number of simulations that an earlier search has stored, and that were not repeated.
         unidentified: The reason why the simulations will never be reused, or "".
     """
@@ -103,7 +103,7 @@ class Advice:
 
     @property
     def best(self) -> Outcome:
-        """The first choice."""
+        """The outcome of the cheapest strategy."""
         return self.outcomes[0]
 
     @property
@@ -115,7 +115,7 @@ class Advice:
 
     @property
     def as_it_is(self) -> Outcome:
-        """What became of the user's recipe."""
+        """The outcome of the user's unchanged recipe."""
         return next(each for each in self.outcomes if each.strategy.name == AS_IT_IS)
 
 
@@ -131,10 +131,10 @@ def advise(
     """Find the cheapest strategy for a recipe's task on the machines of its cluster.
 
     Args:
-        target: e.g. "accuracy=0.95", "loss=0.2" or "steps=1000"; None: what the recipe reaches as it is.
-        least: a name in `OBJECTIVES`.
+        target: the goal, e.g. "accuracy=0.95", "loss=0.2" or "steps=1000"; None: match the unchanged recipe's result.
+        least: the cost to minimize, a name in `OBJECTIVES`.
         data: the folder of data sets.
-        leave_out: strategies may do without the slowest machines.
+        leave_out: whether strategies may exclude the slowest machines.
         fresh: Whether to repeat the simulations that an earlier search has stored.
 
     Raises:
@@ -154,7 +154,7 @@ def advise(
     recipe = recipe.with_steps(training)
     if recipe.steps is None:
         raise RecipeError(
-            "the program has no number of `steps`, which others could do, too", "steps = 300 in [program]"
+            "the program has no `steps` setting, which is needed to compare strategies", "steps = 300 in [program]"
         )
     store = CurveStore.of(recipe, training, data=data, fresh=fresh)
     with store.record_files():
@@ -171,6 +171,7 @@ def _search(
     trainings: Trainings,
     store: CurveStore,
 ) -> Advice:
+    """Simulate or forecast every strategy, confirm the winner with more seeds, and return the `Advice`."""
     assert recipe.steps is not None
     listed = strategies(recipe, leave_out)
     goal = _goal(listed[0], trainings, target, recipe.steps, store)
@@ -191,7 +192,7 @@ def _search(
 
 
 def _goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: int, store: CurveStore) -> Goal:
-    """Return the user's goal, or what the recipe reaches as it is."""
+    """Parse the user's target or, without one, simulate the unchanged recipe and use its result as the goal."""
     assert as_it_is.recipe is not None
     if target is not None:
         task = trainings.of(as_it_is.recipe).task
@@ -211,10 +212,10 @@ def _goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: i
 
 
 class Search:
-    """The state of a search.
+    """The state of a search for the cheapest strategy: the outcomes so far, and the best cost.
 
     Args:
-        steps: of the user's recipe.
+        steps: number of steps in the user's recipe.
         total: number of strategies.
     """
 
@@ -243,7 +244,7 @@ class Search:
         self._progress(self._share, {})
 
     def decide_all(self, listed: Sequence[Strategy]) -> None:
-        """Decide on strategies, in the order of their expected costs."""
+        """Simulate, skip or reject each strategy, in order of expected cost, and record the outcomes."""
         ready = []
         for strategy in listed:
             try:
@@ -261,7 +262,7 @@ class Search:
             self._decide(made, costs, known)
 
     def confirm(self) -> None:
-        """Simulate the first choice with further seeds, until it is one that is the first in the mean, too."""
+        """While rivals are close, rerun the leading strategy with more seeds, until the leader also wins on average."""
         if self.simulations.goal.target is None:
             return
         while True:
@@ -272,7 +273,7 @@ class Search:
             self.outcomes[self.outcomes.index(first)] = self._confirmed(first)
 
     def _confirmed(self, outcome: Outcome) -> Outcome:
-        """Return an outcome with its mean costs over several seeds."""
+        """Simulate the outcome's strategy with further seeds, and return the outcome with the mean costs."""
         recipe, found = outcome.strategy.recipe, [outcome.costs]
         assert recipe is not None
         for more in range(1, _SEEDS):
@@ -283,25 +284,26 @@ class Search:
         return replace(outcome, costs=_mean(found), seeds=_SEEDS, own=outcome.costs)
 
     def cheaper(self, strategy: Strategy) -> Outcome | None:
-        """Return what became of a further strategy if it is cheaper than the first choice."""
+        """Simulate an extra strategy outside the ranking; return its outcome if it beats the best one, else None."""
         limit, search = self._cost(self.ranking[0].costs), copy(self)
         search.outcomes = []
         search.simulate(strategy, limit)
         return next(iter(search.ranking), None)
 
     def _cost(self, costs: Costs) -> float:
+        """Return the cost being minimized, or 0 if it is unknown."""
         return costs[self.simulations.least] or 0.0
 
     def _decide(self, made: Candidate, costs: Costs, known: dict[str, int]) -> None:
-        """Simulate a strategy, unless a forecast is enough.
+        """Simulate a strategy, unless its forecast already shows that it can't win.
 
         Args:
-            costs: of a step.
-            known: the steps to the goal of strategies that learn alike.
+            costs: forecast costs of one step.
+            known: steps to the goal for each group of strategies that converge alike, keyed by `Strategy.alike`.
         """
         strategy, steps = made.strategy, self._fewest
         if strategy.alike in known:
-            steps, why = known[strategy.alike], "learns as a cheaper one does"
+            steps, why = known[strategy.alike], "converges like a cheaper strategy"
         elif steps * self._cost(costs) > _MARGIN * self._best:
             why = "a step costs too much"
         else:
@@ -314,7 +316,7 @@ class Search:
         self._add(strategy, "forecast", least, steps=int(steps), why=why)
 
     def simulate(self, strategy: Strategy, limit: float) -> None:
-        """Simulate a strategy up to a limit of its costs."""
+        """Simulate a strategy until it reaches the goal or its cost exceeds `limit`, and record the outcome."""
         try:
             made = candidate(strategy, self._trainings, self._steps)
             found = self.simulations.run(made, limit)
@@ -348,7 +350,7 @@ def _order(outcome: Outcome, least: str) -> tuple[int, float]:
 
 
 def _nothing(outcomes: Sequence[Outcome], goal: Goal) -> tuple[str, str]:
-    """Return why there is no advice, and what to type instead."""
+    """Return the error message and hint for a search in which no strategy reached the goal."""
     assert goal.target is not None
     name, simulated = goal.target.measure, [each for each in outcomes if each.measures]
     values = [(each.measures or {})[name] for each in simulated if name in (each.measures or {})]

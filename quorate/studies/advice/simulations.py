@@ -1,4 +1,4 @@
-"""Simulates strategies towards a goal, each no longer than it can still be among the best."""
+"""Simulates strategies until they reach the goal, stopping early those that can no longer be among the best."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.training.divided_training import DividedTraining
 from quorate.training.training import Training
 
 Progress = Callable[[Mapping[str, float]], None]
-"""Receives the measures of the latest evaluation."""
+"""Callback that receives the metrics of the latest evaluation."""
 
 _EVALUATIONS = 60  # in the recipe's number of steps
 _RARER = 4  # times as many steps between evaluations that take virtual time
@@ -28,7 +28,7 @@ _ATTEMPTS = 6  # to find the steps after which also the final model reaches the 
 
 
 class Trainings:
-    """The task, prepared for each number of workers once.
+    """A cache of `Training` objects, so that the task is prepared only once for each seed and worker layout.
 
     Args:
         data: the folder of data sets.
@@ -38,24 +38,24 @@ class Trainings:
         self._data, self._made = data, dict[tuple[int, int, bool], Training]()
 
     def of(self, recipe: Recipe) -> Training:
-        """Return the training of a recipe."""
+        """Return the recipe's `Training`, building it on first use."""
         plan = recipe.plan(recipe.workers)
         key = (recipe.seed, plan.trainers, plan.divided)
         if key not in self._made:
             training = recipe.training(recipe.workers, self._data, divided=True)
             if not isinstance(training, Training):
-                raise RunError("strategies are for dense models")
+                raise RunError("strategies can only be compared for dense models")
             self._made[key] = training
         return self._made[key]
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A strategy that can be simulated.
+    """A strategy that has been prepared for simulation.
 
     Args:
-        recipe: evaluates as often as the search needs.
-        training: of the recipe.
+        recipe: the strategy's recipe, with the evaluation interval that the search needs.
+        training: the `Training` built from the recipe.
     """
 
     strategy: Strategy
@@ -63,19 +63,19 @@ class Candidate:
     training: Training
 
     def lasting(self, steps: int) -> Recipe:
-        """Return the recipe with a number of steps."""
+        """Return a copy of the recipe that runs for `steps` steps."""
         program = {**self.recipe.tables["program"], "steps": steps}
         return replace(self.recipe, tables={**self.recipe.tables, "program": program})
 
 
 def candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate:
-    """Prepare a strategy.
+    """Prepare a strategy for simulation: build its `Training`, set the evaluation interval and check memory.
 
     Args:
-        steps: of the user's recipe.
+        steps: number of steps in the user's recipe.
 
     Raises:
-        QuorateError: if it can't work, or takes more memory than there is.
+        QuorateError: if the strategy can't run, or needs more memory than the machines have.
     """
     assert strategy.recipe is not None
     recipe, training = strategy.recipe, trainings.of(strategy.recipe)
@@ -90,12 +90,12 @@ def candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate
 
 @dataclass(frozen=True)
 class Reached:
-    """A run that ends with the goal.
+    """The result of a simulation that reached the goal.
 
     Args:
-        steps: that it takes.
-        costs: of the whole run.
-        measures: of its model.
+        steps: number of steps needed.
+        costs: total costs of the run.
+        measures: metrics of the final model.
     """
 
     steps: int
@@ -108,8 +108,8 @@ class Stopped:
     """A simulation that has not reached the goal.
 
     Args:
-        last: its last evaluation.
-        complete: it has done all steps; otherwise it had cost too much.
+        last: the simulation's last evaluation.
+        complete: whether all steps were run; otherwise the cost limit was exceeded.
     """
 
     last: Point
@@ -118,13 +118,13 @@ class Stopped:
 
 @dataclass
 class Simulations:
-    """Simulates candidates, and keeps their curves.
+    """Simulates candidates, and caches their learning curves.
 
     Args:
-        goal: of the search.
-        least: the name of the cost that is to be least.
-        progress: is called with each evaluation.
-        steps: that were simulated, by all workers together.
+        goal: the goal that candidates must reach.
+        least: name of the cost being minimized.
+        progress: callback for each evaluation.
+        steps: number of steps simulated so far, summed over all workers.
     """
 
     store: CurveStore
@@ -152,7 +152,7 @@ class Simulations:
         return found
 
     def _whole(self, tried: Candidate, steps: int, limit: float) -> Reached | Stopped:
-        """Simulate a run of so many steps to its end."""
+        """Simulate a run of exactly `steps` steps, unless it exceeds the cost limit, and check it against the goal."""
         curve = self._curve(tried.lasting(steps), tried.training, limit, until_reached=False)
         last = self._ending(curve, limit, until_reached=False)
         if last is not None:
@@ -163,12 +163,13 @@ class Simulations:
         return Stopped(last, complete=True)
 
     def _curve(self, recipe: Recipe, training: Training, limit: float, until_reached: bool) -> Curve:
-        """Return a stored curve that says enough, or simulate."""
+        """Return the cached learning curve if it is long enough; otherwise simulate the recipe and cache its curve."""
         known = self.store.get(recipe)
         if known is not None and (known.complete or self._ending(known, limit, until_reached) is not None):
             return known
 
         def enough(point: Point) -> bool:
+            """Report progress, and return whether the simulation should stop at this point."""
             self.progress(point.measures)
             return self._ends(point, limit, until_reached)
 
@@ -178,9 +179,10 @@ class Simulations:
         return curve
 
     def _ending(self, curve: Curve, limit: float, until_reached: bool) -> Point | None:
-        """Return the first point that decides; None if none does."""
+        """Return the curve's first point at which a simulation would stop, or None."""
         return next((point for point in curve.points if self._ends(point, limit, until_reached)), None)
 
     def _ends(self, point: Point, limit: float, until_reached: bool) -> bool:
+        """Return whether the point exceeds the cost limit or, with `until_reached`, meets the goal."""
         cost = point.costs[self.least]
         return (cost is not None and cost > limit) or (until_reached and self.goal.reached(point.measures))

@@ -1,4 +1,4 @@
-"""The folder of learning curves that were simulated already, so that an interrupted search continues."""
+"""An on-disk cache of simulated learning curves, so that an interrupted search can resume."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _FILE = "curves.jsonl"
 
 
 class CurveStore:
-    """Curves by the recipe that was simulated.
+    """An on-disk cache of learning curves, keyed by the simulated recipe.
 
     Args:
-        folder: is created with the first curve.
+        folder: the cache folder, created when the first curve is added.
         key: The cache key of the search.
         fresh: Whether to ignore the curves that are stored.
 
@@ -48,13 +48,13 @@ class CurveStore:
     def of(
         cls, recipe: Recipe, training: Training, among: Path = ADVICE, data: Path | None = None, fresh: bool = False
     ) -> CurveStore:
-        """Return the store of a recipe with its cluster, for its data and code as they are now."""
+        """Open the store for a recipe and its cluster, keyed by the current data and code."""
         (key,) = compute_keys([recipe], data, "advice", task=training.task)
         return cls(among / f"{recipe.name}-{key.digest[:16]}", key, fresh)
 
     @contextmanager
     def record_files(self) -> Iterator[None]:
-        """Store the files that are read within the context with each curve; a curve is reused only with the same."""
+        """Record the files read within the context, so that a curve is reused only if they are unchanged."""
         with record_files(self.key.task, ignore=self.folder) as self._files:
             yield
 
@@ -65,7 +65,7 @@ class CurveStore:
         return self._curves.get(key)
 
     def add(self, recipe: Recipe, curve: Curve) -> None:
-        """Keep a curve, in place of a shorter one."""
+        """Store a recipe's curve, replacing any earlier, shorter one."""
         key = _digest(recipe)
         self._curves[key] = curve
         self._earlier.discard(key)
@@ -74,7 +74,9 @@ class CurveStore:
         try:
             self._store.add({"key": key, "complete": curve.complete, "points": points, "files": dict(self._files)})
         except OSError as error:
-            raise RunError(f"can't write to `{self.folder}`: {error.strerror}", "start in a folder of yours") from error
+            raise RunError(
+                f"can't write to `{self.folder}`: {error.strerror}", "run the command in a folder that you can write to"
+            ) from error
 
 
 def _curve(line: Mapping[str, Any]) -> Curve:

@@ -1,7 +1,7 @@
-"""The strategies that may suit a recipe's task and machines: programs, periods, collectives, codecs, fewer machines.
+"""Lists candidate strategies for a recipe: other programs, periods, collectives and codecs, and fewer machines.
 
-Model, data, optimizer and batch are the recipe's. What can't work is kept with the reason why a recipe's own checks
-refuse it.
+All strategies keep the recipe's model, data, optimizer and batch size. A strategy that fails recipe validation stays in
+the list, with the reason.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _REPLACEABLE = {
     *("synchronous_sgd", "local_sgd", "diloco", "gossip", "push_sum", "ad_psgd", "easgd", "downpour"),
     *("parameter_server", "sharded_sgd", "pipeline", "auto"),
 }
-"""Programs that train the same model on the same data, and protect nobody from anybody."""
+"""Interchangeable programs: they train the same model on the same data, and give no privacy or robustness guarantee."""
 _INT8, _BF16 = {"name": "int8"}, [{"name": "bf16"}]
 _FEEDBACK = {"name": "error_feedback"}
 _BY_LINKS = {"name": "load_balanced"}
@@ -37,16 +37,16 @@ _OUTER = {"name": "momentum", "lr": 0.7, "momentum": 0.9, "nesterov": True}
 
 @dataclass(frozen=True)
 class Strategy:
-    """A way to train.
+    """One way to distribute the training of a recipe's task.
 
     Args:
-        name: in words.
-        recipe: None if it is refused.
-        tables: of the recipe.
-        alike: strategies with the same text here learn alike in each step, so that the cheapest step decides.
-        steps: that it is expected to need, relative to synchronous SGD; only a guess, for the order of simulations.
-        refused: why it can't work.
-        left_out: machines that take no part.
+        name: human-readable description.
+        recipe: the resolved recipe; None if the strategy was rejected.
+        tables: the recipe's TOML tables.
+        alike: group key; strategies with the same key make the same progress per step, so the cheapest step wins.
+        steps: expected number of steps relative to synchronous SGD; a guess that only orders the simulations.
+        refused: reason why the strategy can't run, or "".
+        left_out: ranks of the excluded machines.
     """
 
     name: str
@@ -59,33 +59,36 @@ class Strategy:
 
 
 def require_replaceable(recipe: Recipe) -> None:
-    """Refuse a recipe whose program does more than to train, or whose machines don't stay.
+    """Validate that other strategies can replace the recipe's program, and be compared on its cluster.
 
     Raises:
-        RecipeError: with the reason.
+        RecipeError: if the program does more than train, there is only one worker, machines join or leave, or the
+            compute time is "measured".
     """
     name = recipe.tables["program"]["name"]
     if name not in _REPLACEABLE and ":" not in name:
         raise RecipeError(
-            f"`{name}` can't be exchanged for other strategies: it also decides who sees or checks what",
+            f"`{name}` can't be replaced by other strategies: it also determines privacy or verification",
             "`quorate compare` with recipes of your own",
         )
     if recipe.workers < 2:
-        raise RecipeError("a single worker has nobody to train with", "--workers 8")
+        raise RecipeError("comparing strategies needs at least 2 workers", "--workers 8")
     if any(event.kind not in ("pause", "slow") for event in recipe.cluster.event):
-        raise RecipeError("strategies are compared on machines that stay", "leave out [[cluster.event]]")
+        raise RecipeError(
+            "strategies can't be compared on a cluster whose machines join or leave", "leave out [[cluster.event]]"
+        )
     measured = [rank for rank in range(recipe.workers) if recipe.cluster.of(rank, "seconds_per_sample") == "measured"]
     if measured:
         raise RecipeError(
-            'the time of computing must be known, not "measured"', 'seconds_per_sample = "1 ms" in [cluster]'
+            'the compute time must be a fixed value, not "measured"', 'seconds_per_sample = "1 ms" in [cluster]'
         )
 
 
 def strategies(recipe: Recipe, leave_out: bool = True) -> list[Strategy]:
-    """Return the recipe as it is, and all others.
+    """Return all strategies to compare, starting with the unchanged recipe.
 
     Args:
-        leave_out: some may do without the slowest machines, whose data the others get.
+        leave_out: whether to include strategies that exclude the slowest machines and give their data to the rest.
     """
     tables = tables_of(recipe)
     found = [_resolved(each, recipe) for each in _variants(recipe, tables)]
@@ -98,7 +101,7 @@ def strategies(recipe: Recipe, leave_out: bool = True) -> list[Strategy]:
 
 
 def alone(recipe: Recipe) -> Strategy | None:
-    """Return the training on the fastest machine alone; None if not all data may be there."""
+    """Return the strategy of training only on the fastest machine; None if the data can't be moved there."""
     if not _data_may_move(recipe):
         return None
     rank, size = fastest(recipe.cluster, recipe.workers, Rand(recipe.seed)), recipe.workers
@@ -109,16 +112,17 @@ def alone(recipe: Recipe) -> Strategy | None:
 
 
 def _data_may_move(recipe: Recipe) -> bool:
+    """Return whether data may be redistributed: the partition is IID, with no attack and no cluster event."""
     return recipe.tables["partition"]["name"] == "iid" and "attack" not in recipe.tables and not recipe.cluster.event
 
 
 def _described(cluster: Cluster, size: int) -> Tables:
-    """Return the tables of other machines."""
+    """Return the recipe entries `workers` and `cluster` for a cluster of `size` machines."""
     return {"workers": size, "cluster": cluster_table(cluster)}
 
 
 def _resolved(strategy: Strategy, recipe: Recipe) -> Strategy:
-    """Return a strategy with its recipe, or with the reason why there is none."""
+    """Return the strategy with its tables resolved to a recipe, or with the validation error in `refused`."""
     try:
         return replace(strategy, recipe=resolve(strategy.tables, recipe.name, recipe.folder))
     except QuorateError as error:
@@ -126,12 +130,13 @@ def _resolved(strategy: Strategy, recipe: Recipe) -> Strategy:
 
 
 def _variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
-    """Yield all strategies for all machines, without their recipes."""
+    """Yield every strategy that uses all machines, with its recipe not yet resolved."""
     size, common = recipe.workers, _common(recipe)
     unequal, speeds = _unequal(recipe.cluster, size), mean_speeds(recipe.cluster, size, Rand(recipe.seed))
     balanced = {"load_balancing": True} if max(speeds) > _CLEARLY * min(speeds) else {}
 
     def made(name: str, alike: str, steps: float, program: Mapping[str, Any], **more: Any) -> Strategy:
+        """Build a strategy from the base tables, the given program settings and further tables."""
         return Strategy(name, None, with_program(tables, {**common, **program}, **more), alike, steps)
 
     sync = {"name": "synchronous_sgd"}
@@ -178,7 +183,7 @@ def _variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
 
 
 def _common(recipe: Recipe) -> dict[str, Any]:
-    """Return the settings that programs share: the number of steps, and the samples of each worker in a step."""
+    """Return the settings shared by all programs: the number of steps and the batch size per worker."""
     program, steps = recipe.tables["program"], recipe.steps
     batch = program.get("batch", 32)
     if program["name"] == "pipeline":
@@ -191,7 +196,7 @@ def _unequal(cluster: Cluster, size: int) -> bool:
 
 
 def _with_top_k(tables: Tables) -> Tables:
-    """Return tables with a sparsifier; momentum moves from the optimizer into `error_feedback`, which corrects it."""
+    """Return the tables with a `top_k` codec, and SGD momentum moved into `error_feedback` (momentum correction)."""
     optimizer = dict(tables["optimizer"])
     momentum = optimizer.pop("momentum", 0.0) if optimizer["name"] == "sgd" else 0.0
     corrected = {"momentum": momentum} if momentum else {}
@@ -200,6 +205,7 @@ def _with_top_k(tables: Tables) -> Tables:
 
 
 def _with_servers(made: Any, size: int) -> Iterator[Strategy]:
+    """Yield the parameter server strategies, built with the factory function `made`."""
     server = {"name": "parameter_server"}
     several = min(4, size)
     yield made("parameter_server", "exact", 1.0, server)
@@ -215,7 +221,7 @@ def _with_servers(made: Any, size: int) -> Iterator[Strategy]:
 
 
 def _divided(made: Any, recipe: Recipe) -> Iterator[Strategy]:
-    """Yield pipelines, and layers that are divided among workers, with the same number of samples in a step."""
+    """Yield pipeline-parallel and tensor-parallel strategies that keep the global batch size."""
     size, batch = recipe.workers, _common(recipe)["batch"]
     if batch == "full":
         return
@@ -232,7 +238,7 @@ def _divided(made: Any, recipe: Recipe) -> Iterator[Strategy]:
 
 
 def _without(recipe: Recipe, tables: Tables, ranks: Sequence[int]) -> Iterator[Strategy]:
-    """Yield strategies for the other machines, among which all data are divided."""
+    """Yield strategies that exclude the given ranks, and divide all data among the remaining machines."""
     left = recipe.workers - len(ranks)
     cluster = without(recipe.cluster, recipe.workers, ranks, Rand(recipe.seed))
     reduced = replace(recipe, workers=left, cluster=cluster)

@@ -1,7 +1,7 @@
-"""Simulates a recipe in memory, with the real training, until it has reached a target or costs too much.
+"""Simulates a recipe in memory, with real training, until it reaches a target or costs too much.
 
-The result is a learning curve: measures and costs at each evaluation. It has the clock and the parameters of
-`quorate run`, and leaves no run folder.
+The result is a learning curve: the metrics and costs at each evaluation. Clock and parameters match those of `quorate
+run`, but no run folder is written.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from quorate.training.training import Training
 
 @dataclass(frozen=True)
 class Point:
-    """An evaluation.
+    """One evaluation on a learning curve.
 
     Args:
-        step: steps that the first worker has done.
-        costs: of the run until then.
-        measures: of the model that the run would return if it ended there.
+        step: number of steps completed by the first worker.
+        costs: the run's costs up to this step.
+        measures: metrics of the model that the run would return if it ended at this step.
     """
 
     step: int
@@ -44,7 +44,7 @@ class Curve:
     """The learning curve of a simulation.
 
     Args:
-        complete: the program has ended by itself.
+        complete: whether the program ran to its end, rather than being stopped early.
     """
 
     points: tuple[Point, ...]
@@ -52,14 +52,14 @@ class Curve:
 
 
 class _Ended(Exception):
-    """Ends a simulation: its curve says enough."""
+    """Raised to stop a simulation early, once its curve is long enough."""
 
 
 class _Observer(IntervalRecorder):
-    """Records a curve, without files.
+    """Records a learning curve in memory.
 
     Args:
-        enough: is called with each new point; returns whether the simulation can end.
+        enough: callback that receives each new point, and returns whether to stop the simulation.
     """
 
     def __init__(self, recipe: Recipe, training: Training, trace: Trace, enough: Callable[[Point], bool]) -> None:
@@ -102,7 +102,7 @@ class _Observer(IntervalRecorder):
         self.add(step, self._costs.pop(step), measures)
 
     def add(self, step: int, costs: Costs, measures: Mapping[str, float]) -> None:
-        """Add a point.
+        """Append a point to the learning curve.
 
         Raises:
             _Ended: if the curve is long enough.
@@ -113,11 +113,11 @@ class _Observer(IntervalRecorder):
 
 
 def simulate(recipe: Recipe, training: Training, enough: Callable[[Point], bool] = lambda point: False) -> Curve:
-    """Simulate a recipe until its program ends, or the curve is enough.
+    """Simulate a recipe until its program ends or `enough` returns True, and return the learning curve.
 
     Args:
-        training: of the recipe.
-        enough: is called with each point, which are as many as [record] has evaluations.
+        training: the `Training` built from the recipe.
+        enough: callback that receives the point of each evaluation set in [record], and returns whether to stop.
 
     Raises:
         QuorateError: if the program or the task fails.

@@ -1,1 +1,1 @@
-"""Experiments: recipes, or values of their settings, are run with several seeds, and compared by statistics."""
+"""Experiments: run several recipes or setting values with several seeds, and compare them statistically."""

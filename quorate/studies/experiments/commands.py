@@ -1,4 +1,4 @@
-"""Comparisons of methods, and sweeps over values of settings, as the command line and Python start them."""
+"""The `compare` and `sweep` entry points, shared by the command line and the Python API."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def compare(
     wanted: Wanted = None,
     tuning_seeds: int = tuning.SEEDS,
 ) -> Experiment:
-    """Compare recipes by several seeds.
+    """Run each recipe with several seeds, optionally after tuning it, and return the comparison.
 
     Args:
-        grid: values of settings, among which each recipe gets its own.
-        wanted: the measure by which they are compared, and the settings chosen.
-        tuning_seeds: runs for each combination of values.
+        grid: candidate values of settings; each recipe is tuned over them separately.
+        wanted: the metric by which recipes are compared and settings are chosen.
+        tuning_seeds: number of runs for each combination of values.
 
     Raises:
         QuorateError: if a recipe can't run.
@@ -46,7 +46,7 @@ def compare(
 
 
 def _names(sources: Sequence[Source]) -> list[str]:
-    """Return a name for each recipe, no two alike."""
+    """Return a unique name for each recipe."""
     names = [source.name for source in sources]
     if len(set(names)) < len(names):
         names = [f"{source.folder.name}/{source.name}" for source in sources]
@@ -54,7 +54,7 @@ def _names(sources: Sequence[Source]) -> list[str]:
 
 
 def sweep(source: Source, grid: Grid, options: Options, wanted: Wanted = None) -> Experiment:
-    """Run a recipe with each combination of values.
+    """Run a recipe with each combination of setting values in the grid, and return the comparison.
 
     Raises:
         QuorateError: if a combination can't run.

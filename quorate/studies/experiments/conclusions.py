@@ -1,4 +1,4 @@
-"""What an experiment shows, in words: the headline, a verdict on each variant, and notes."""
+"""An experiment's conclusions in words: the headline, a verdict on each variant, and notes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def headline(found: Experiment) -> str:
 
 
 def summarize(found: Experiment) -> list[str]:
-    """Return the sentences of the headline, which are easier to read with a line each."""
+    """Return the headline as a list of sentences, to be printed one per line."""
     first, *more = _compare_with_best(found)
     caveats = [*_warn_of_selection(found), *_warn_of_test_data(found)]
     verdict_with_caveat = " ".join([first, *caveats])  # one line, so that nobody quotes half of it
@@ -29,9 +29,10 @@ def summarize(found: Experiment) -> list[str]:
 
 
 def _compare_with_best(found: Experiment) -> Iterator[str]:
+    """Yield sentences that name the best variant, and say which variants are significantly worse."""
     title = found.measure.title
     if not found.values:
-        yield f"No variant has a {title} of all its runs."
+        yield f"No variant has a {title} for all of its runs."
         return
     best, *others = (row.name for row in found.ranking if row.name in found.values)
     mean = _format_mean(found, best)
@@ -58,6 +59,7 @@ def _compare_with_best(found: Experiment) -> Iterator[str]:
 
 
 def _warn_of_selection(found: Experiment) -> Iterator[str]:
+    """Yield a warning if early stopping selected any variant's model on the test data."""
     if selected := [row.name for row in found.rows if row.selected_on_test]:
         yield (
             f"Not a fair test: early stopping selected the models of {_join(selected)} on the test data, which makes"
@@ -66,7 +68,7 @@ def _warn_of_selection(found: Experiment) -> Iterator[str]:
 
 
 def _warn_of_test_data(found: Experiment) -> Iterator[str]:
-    """Yield a sentence on the variants that were evaluated on other data than the best one with the same seed."""
+    """Yield a warning if any variant's test targets differ from the best variant's for the same seed."""
     if not found.values or (found.measure.name in COSTS and found.measure.target is None):
         return
     best, *rows = (row for row in found.ranking if row.name in found.values)
@@ -78,11 +80,11 @@ def _warn_of_test_data(found: Experiment) -> Iterator[str]:
         )
     ]
     if others:
-        yield f"Not a fair test: the test data of {_join(others)} have other targets than those of {best.name}."
+        yield f"Not a fair test: the test data of {_join(others)} have different targets than those of {best.name}."
 
 
 def _suggest_seeds(found: Experiment) -> Iterator[str]:
-    """Yield sentences on what would decide between the best variant and those that can't be told apart from it."""
+    """Yield sentences on how many seeds would separate the best variant from those statistically tied with it."""
     if not found.differences:
         return
     best = found.ranking[0].name
@@ -99,6 +101,7 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
             close.append(name)
 
     def about(names: Sequence[str]) -> str:
+        """Return " for NAMES", or "" if only two variants are compared."""
         return "" if len(found.values) == 2 else f" for {_join(names)}"
 
     if needed:
@@ -117,13 +120,14 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
 
 
 def _describe_missing(found: Experiment) -> Iterator[str]:
+    """Yield a sentence that lists the variants excluded because some of their runs have no value."""
     missing = [f"{row.name} ({_count_missing(found, row)})" for row in found.rows if row.name not in found.values]
     if missing:
         yield f"Not compared: {_join(missing)}."
 
 
 def _count_missing(found: Experiment, row: Row) -> str:
-    """Return how many of a variant's runs have no value, and why."""
+    """Describe how many of a variant's runs have no value, and why."""
     total, failed = len(row.outcomes), len(row.failures)
     without = sum(found.measure.value(each) is None for each in row.outcomes.values()) - failed
     why = "have no finite value" if found.measure.target is None else "never reached the target"
@@ -135,14 +139,14 @@ def _format_mean(found: Experiment, name: str) -> str:
 
 
 def _join(names: Sequence[str]) -> str:
-    """Return a list for a sentence; names of variants may contain commas."""
+    """Join variant names as "a, b and c", shortening long lists and using ";" if a name contains a comma."""
     shown = [*names] if len(names) <= _NAMED else [*names[: _NAMED - 1], f"{len(names) - _NAMED + 1} more"]
     separator = "; " if any("," in name for name in shown) else ", "
     return " and ".join(filter(None, [separator.join(shown[:-1]), shown[-1]]))
 
 
 def verdict(found: Experiment, row: Row) -> str:
-    """Return how a variant compares with the best one."""
+    """Return a short label for how a variant compares with the best one, such as "worse"."""
     if row.name not in found.values:
         return "not comparable"
     best = found.ranking[0].name
@@ -154,7 +158,7 @@ def verdict(found: Experiment, row: Row) -> str:
 
 
 def notes(found: Experiment) -> Iterator[str]:
-    """Yield what a reader of the table must know."""
+    """Yield the footnotes of the results table: tuned settings, failed runs and statistical caveats."""
     best = found.ranking[0].name
     for row in found.rows:
         if row.tuned:
@@ -162,14 +166,17 @@ def notes(found: Experiment) -> Iterator[str]:
             yield f"{row.name}: {chosen}, chosen on validation data"
         yield from (f"{row.name}: {line}" for line in row.notes)
         if row.variant.left_out:
-            yield f"{row.name}: without {', '.join(row.variant.left_out)}, for which it has no use"
+            yield f"{row.name}: without {', '.join(row.variant.left_out)}, which it does not use"
         if row.failures:
             yield f"{row.name}: {len(row.failures)} of {len(row.outcomes)} runs failed, the first: {row.failures[0]}"
         if row.name not in found.values:
             known = [value for each in row.outcomes.values() if (value := found.measure.value(each)) is not None]
             if known:
                 spread = " to ".join(dict.fromkeys(found.measure.text(each) for each in (min(known), max(known))))
-                yield f"{row.name}: no mean, since that of the runs with a value ({spread}) would be too good"
+                yield (
+                    f"{row.name}: no mean, since averaging only the runs with a value ({spread}) would be too"
+                    " optimistic"
+                )
         elif (better := found.beaten_by(row.name)) and best not in better:
             yield f"{row.name}: shown to be worse than {better[0]}, so it is not the best"
         elif found.differences and row.name != best and found.values[row.name] == found.values[best]:
@@ -179,7 +186,10 @@ def notes(found: Experiment) -> Iterator[str]:
         yield f"{_join(noisy)}: undecided despite a poor mean, because the results vary more between seeds"
     constant = [name for name, each in found.values.items() if len(each) > 1 and len(set(each.values())) == 1]
     if constant:
-        yield f"{_join(constant)}: all {found.seeds} seeds gave the same value; a rare other outcome would not show"
+        yield (
+            f"{_join(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have been"
+            " missed"
+        )
     if found.seeds > 1 and any(row.variant.source.has_fixed_weights for row in found.rows):
         yield (
             "all seeds begin with the weights of the given module, so the result holds for these weights only;"

@@ -1,4 +1,4 @@
-"""An experiment: variants of recipes, each run with the same seeds, and what can be said of their differences."""
+"""An experiment: recipe variants, each run with the same seeds, and statistics on their differences."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from quorate.studies.experiments.trials import Outcome, carry_out
 from quorate.studies.experiments.variants import Variant
 
 Progress = Callable[[int, int], None]
-"""Receives the number of finished runs, and of all."""
+"""Callback that receives the number of finished runs and the total."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """How the runs of an experiment are carried out.
+    """Options for the runs of an experiment.
 
     Args:
-        seeds: their number.
-        first: of the seeds.
-        workers: in place of the recipes'.
-        cluster: a file of machines, in place of the recipes'.
+        seeds: number of seeds.
+        first: the first seed; the others follow consecutively.
+        workers: number of workers, overriding that of the recipes.
+        cluster: a cluster file, overriding the recipes' cluster.
         data: the folder of data sets.
-        processes: that train at once; None: one for each core.
+        processes: number of runs that train in parallel; None: one for each core.
         fresh: whether to repeat the runs whose results are stored.
     """
 
@@ -61,9 +61,9 @@ class Row:
     """A variant with its runs.
 
     Args:
-        outcomes: by seed.
-        tuned: settings that were chosen for it, by their keys.
-        notes: what a reader of its results must know.
+        outcomes: the outcome of each run, by seed.
+        tuned: setting values chosen by tuning, by key.
+        notes: caveats to show with the variant's results.
         tuning_runs: the runs by which its settings were chosen.
     """
 
@@ -80,7 +80,7 @@ class Row:
 
     @property
     def failures(self) -> list[str]:
-        """Why runs have failed."""
+        """The error messages of the failed runs."""
         return [each.failed for each in self.outcomes.values() if each.failed]
 
     @property
@@ -89,12 +89,12 @@ class Row:
         return any(each.result.get("selected_on") == "test" for each in self.outcomes.values())
 
     def values(self, measure: Measure) -> dict[int, float]:
-        """Return the values by seed; {} if a run has none, because a mean of the others would be too good."""
+        """Return the metric's value by seed; {} if any run lacks one, as a mean of the rest would be too optimistic."""
         found = {seed: measure.value(each) for seed, each in self.outcomes.items()}
         return {} if None in found.values() else {seed: value for seed, value in found.items() if value is not None}
 
     def cost(self, name: str) -> float | None:
-        """Return the mean of a cost that every run has at its end."""
+        """Return the mean of a final cost, such as "bytes", over the successful runs; None if all failed."""
         found = [each.result[name] for each in self.outcomes.values() if not each.failed]
         return fmean(found) if found else None
 
@@ -108,13 +108,13 @@ class Experiment:
 
     @cached_property
     def values(self) -> dict[str, dict[int, float]]:
-        """The values of all variants whose runs all have one, by name and seed."""
+        """The metric values by variant name and seed, for the variants that have a value in every run."""
         found = {row.name: row.values(self.measure) for row in self.rows}
         return {name: values for name, values in found.items() if values}
 
     @cached_property
     def intervals(self) -> dict[str, Interval]:
-        """Where the mean over all seeds lies, by name."""
+        """The confidence interval of each variant's mean, by name."""
         step = resolution(each.values() for each in self.values.values())
         most = largest(self.measure.name, (value for each in self.values.values() for value in each.values()))
         found = {name: interval([*values.values()], step) for name, values in self.values.items()}
@@ -124,7 +124,7 @@ class Experiment:
 
     @cached_property
     def deviations(self) -> dict[str, float]:
-        """The standard deviation over the seeds, by name; 0 of a single one."""
+        """The standard deviation over the seeds, by name; 0 if there is a single seed."""
         return {name: stdev(each.values()) if len(each) > 1 else 0.0 for name, each in self.values.items()}
 
     @property
@@ -167,27 +167,28 @@ class Experiment:
         return [*known, *(row for row in self.rows if row.name not in self.intervals)]
 
     def against(self, one: str, other: str) -> Difference | None:
-        """Return the difference of two variants, `one` less `other`; None if it is not known."""
+        """Return the difference of two variants, `one` minus `other`; None if it is not known."""
         return self._pairs.get((one, other))
 
     def beaten_by(self, name: str) -> list[str]:
-        """Return the variants that are shown to be better than one, the best first; if any is, it is not the best."""
+        """Return the names of the variants that are significantly better than `name`, the best first."""
         found = (self.against(row.name, name) for row in self.ranking)
         return [each.one for each in found if each and each.shown and (each.interval.mean > 0) == self.measure.rises]
 
     def seeds_needed(self, name: str) -> int | None:
-        """Return about how many seeds would tell a variant from the best; None if that is decided, or out of reach."""
+        """Estimate how many seeds would separate a variant from the best; None if already decided, or out of reach."""
         difference = self.against(name, self.ranking[0].name)
         return None if difference is None or self.beaten_by(name) else difference.seeds_needed
 
 
 def _measure_gap(outcome: Outcome, target: Target, cost: str) -> float:
+    """Return the cost between the evaluation that reached the target and the previous evaluation."""
     record, key = load(outcome.folder), "step" if cost == "steps" else cost
     return (target.cost(record, key) or 0.0) - (target.least_cost(record, key) or 0.0)
 
 
 def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int, Outcome]]:
-    """Run variants, and return their outcomes by seed.
+    """Run each variant with all seeds, and return each variant's outcomes by seed.
 
     Raises:
         QuorateError: if a variant can't run, or all runs failed.
@@ -198,16 +199,16 @@ def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int,
         flat, options.data, options.processes, lambda done: options.progress(done, len(flat)), options.fresh
     )
     if found and all(each.failed for each in found):
-        raise RunError(f"all runs failed, the first with: {found[0].failed}")
+        raise RunError(f"all runs failed; the first error was: {found[0].failed}")
     left = iter(found)
     return [{recipe.seed: next(left) for recipe in each} for each in recipes]
 
 
 def measured(variants: Sequence[Variant], options: Options, wanted: Wanted = None) -> Experiment:
-    """Run variants, and return the experiment.
+    """Run each variant with all seeds, and return the `Experiment` that compares them.
 
     Args:
-        wanted: the measure by which they are compared.
+        wanted: the metric by which the variants are compared.
     """
     require_direction(wanted, [each.recipe for each in variants], options.data)
     found = outcomes_of(variants, options)

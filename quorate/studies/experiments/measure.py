@@ -1,4 +1,4 @@
-"""The measure by which an experiment compares: one at the end of a run, or the time until a target."""
+"""The metric by which an experiment compares variants: a final value, or the cost of reaching a target."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.runs.report.target import Target
 from quorate.studies.experiments.trials import Outcome
 
 COSTS = {"clock_seconds": units.seconds, "bytes": units.size, "steps": units.count}
-"""What every run has taken at its end."""
+"""The total costs that every run reports, each with its formatting function."""
 _UNTIL = {"clock_seconds": "time", "bytes": "bytes", "steps": "steps"}
 _IN_CURVES = {"steps": "step"}
 """Costs that have another name in the lines of `metrics.jsonl`."""
@@ -25,45 +25,45 @@ _GIVE_MODE = '--mode {0} (in Python: mode="{0}")'
 
 
 class Until(NamedTuple):
-    """What it takes to reach a target: one of `COSTS`."""
+    """A request to compare by the cost (one of `COSTS`) of reaching a target."""
 
     target: Target
     cost: str
 
 
 class WithMode(NamedTuple):
-    """A measure whose direction the user gives, as "min" or "max"; the name None stands for the default measure."""
+    """A metric with an explicit direction, "min" or "max"; the name None means the default metric."""
 
     name: str | None
     mode: str
 
 
 Wanted = str | WithMode | Until | None
-"""A measure's name, or what it takes to reach a target; None: accuracy, or else the first metric or the loss."""
+"""The requested metric: a name, or the cost of reaching a target; None: accuracy, else the first metric or the loss."""
 
 
 def wanted(target: str | None, metric: str | None, mode: str | None = None) -> Wanted:
-    """Return the measure that a user asks for: a metric, or what it takes to reach a target, by default the time.
+    """Parse the user's options into the metric to compare by; with a target, the cost (default: time) to reach it.
 
     Args:
         mode: "max" if higher values of the metric, or of the target's metric, are better; "min" if lower ones are.
 
     Raises:
-        QuorateError: if the target is of another form, or the metric is nothing that it takes to reach one.
+        QuorateError: if the target is malformed, or a target is given and the metric is not one of `COSTS`.
     """
     metrics.higher_is_better("", mode)  # refuses an invalid mode
     if target is None:
         return metric if mode is None else WithMode(metric, mode)
     if metric is not None and metric not in COSTS:
         raise RecipeError(
-            f"`{metric}` is nothing that it takes to reach a target; that is one of {', '.join(COSTS)}",
+            f"`{metric}` is not a cost of reaching a target; use one of {', '.join(COSTS)}",
             suggestion(metric, COSTS),
         )
     return Until(Target.parse(target, mode), metric or "clock_seconds")
 
 
 def require_direction(wanted: Wanted, recipes: Iterable[Recipe], data: Path | None) -> None:
-    """Ask for an unknown direction of the measure before any recipe is trained.
+    """Check, before any training, that it is known whether higher or lower values of the metric are better.
 
     Raises:
         RecipeError: if the direction is unknown, or the tasks have no such metric.
@@ -93,12 +93,12 @@ def _split_mode(wanted: str | WithMode | None) -> tuple[str | None, str]:
 
 @dataclass(frozen=True)
 class Measure:
-    """A measure.
+    """The metric by which an experiment compares its runs.
 
     Args:
-        name: of a metric, "loss", or one of `COSTS`.
-        target: if given, the measure is the cost until it was reached.
-        mode: "max" if higher values are better, "min" if lower ones are; "auto": by its name.
+        name: a metric's name, "loss", or one of `COSTS`.
+        target: if given, the value compared is the cost of reaching this target.
+        mode: "max" if higher values are better, "min" if lower ones are; "auto": inferred from the name.
     """
 
     name: str
@@ -107,7 +107,7 @@ class Measure:
 
     @classmethod
     def of(cls, name: Wanted, outcomes: Sequence[Outcome]) -> Measure:
-        """Return a measure that all runs have.
+        """Resolve the requested metric against the metrics that all successful runs report.
 
         Raises:
             QuorateError: if there is none of that name, or its direction is unknown.
@@ -125,7 +125,7 @@ class Measure:
 
     @classmethod
     def among(cls, wanted: str | WithMode | None, names: Sequence[str], declared: Mapping[str, bool]) -> Measure:
-        """Return the wanted one of some measures, with its direction; see `of`.
+        """Select the requested or default metric from `names`, and resolve its direction; see `from_outcomes`.
 
         Args:
             declared: directions that the task's metrics declare, by name.
@@ -134,17 +134,17 @@ class Measure:
         if name is None:
             name = min(names, key=lambda each: (each != "accuracy", each == "loss"), default="clock_seconds")
         if name not in (*names, *COSTS):
-            raise RecipeError(f"the runs have no measure `{name}`", suggestion(name, [*names, *COSTS]))
+            raise RecipeError(f"the runs have no metric `{name}`", suggestion(name, [*names, *COSTS]))
         return cls(name, mode=metrics.to_mode(metrics.require_direction(name, mode, declared, fix=_GIVE_MODE)))
 
     @property
     def rises(self) -> bool:
-        """Whether more is better."""
+        """Whether higher values are better."""
         return self.target is None and metrics.require_direction(self.name, self.mode, fix=_GIVE_MODE)
 
     @property
     def title(self) -> str:
-        """What it is called, e.g. "test accuracy"."""
+        """The display name, e.g. "test accuracy"."""
         if self.target is not None:
             return f"{_UNTIL[self.name]} until {self.target}"
         return {"clock_seconds": "time on the run's clock", "bytes": "bytes sent"}.get(self.name, f"test {self.name}")
@@ -159,11 +159,11 @@ class Measure:
         return float(found) if found is not None and isfinite(found) else None
 
     def signed(self, value: float) -> str:
-        """Return a difference of two values as people read it."""
+        """Format a difference of two values with an explicit sign."""
         return ("\N{MINUS SIGN}" if value < 0 else "+") + self.text(abs(value))
 
     def text(self, value: float | None) -> str:
-        """Return a value as people read it."""
+        """Format a value of this metric for display."""
         if value is not None and not isfinite(value):
             return units.NOTHING
         if self.name in COSTS:
@@ -172,7 +172,7 @@ class Measure:
 
 
 def largest(name: str, values: Iterable[float] = ()) -> float:
-    """Return 1 for a measure that is a share, unless its values show otherwise, as percentages do; else infinity."""
+    """Return 1 if the metric is a fraction and all values lie in [0, 1]; otherwise infinity."""
     return 1.0 if metrics.bounds(name) == (0, 1) and all(0 <= each <= 1 for each in values) else inf
 
 

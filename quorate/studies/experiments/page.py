@@ -1,4 +1,4 @@
-"""The page of an experiment: the result in a sentence, intervals, differences and learning curves."""
+"""The HTML report of an experiment: the headline, confidence intervals, differences and learning curves."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _LOG = 10.0  # between the largest and the smallest value of a logarithmic axis
 
 
 def write(found: Experiment, title: str, to: Path) -> Path:
-    """Write the page, and return its path.
+    """Write the experiment's HTML report, and return its path.
 
     Raises:
         QuorateError: if it can't be written.
     """
     seeds = found.seeds
-    trained = f"Each was trained {seeds} times, with other random seeds." if seeds > 1 else "Each was trained once."
+    trained = f"Each was trained {seeds} times, with different random seeds." if seeds > 1 else "Each was trained once."
     heads, rows = cells(found)
     content: list[Picture | Markup] = [each for each in (intervals(found), *by_value(found)) if each.figure is not None]
     lines = [*notes(found), *describe_reuse(found), *([_READING] if seeds > 1 else []), _OF_COSTS]
@@ -59,13 +59,13 @@ def sketch(found: Experiment) -> str:
 
 
 _READING = (
-    f"The {PERCENT} of each variant shows where its mean would lie after very many runs with other random seeds. It is"
-    " Student's t interval, whose level is exact for normally distributed results and lower for skewed ones. Each seed"
-    " also divides the data in another way, unless the recipe sets a seed in [partition]."
+    f"The {PERCENT} of each variant shows where its mean would lie after very many runs with different random seeds. It"
+    " is Student's t interval, whose level is exact for normally distributed results and lower for skewed ones. Each"
+    " seed also partitions the data differently, unless the recipe sets a seed in [partition]."
 )
 _OF_COSTS = "Clock and sent: the mean time of a run on its simulated machines, and the bytes that all workers sent."
 _OF_DIFFERENCES = (
-    "Variants are compared seed by seed. If an interval holds 0, luck alone can explain the difference; the interval"
+    "Variants are compared seed by seed. If an interval contains 0, luck alone can explain the difference; the interval"
     " then shows how large the true difference may be."
 )
 _OF_FAMILY = (
@@ -105,7 +105,7 @@ def intervals(found: Experiment) -> Picture:
     title = f"{found.measure.title[:1].upper()}{found.measure.title[1:]}"
     rows = [row for row in reversed(found.ranking) if row.name in found.intervals]
     if not rows:
-        return Picture(title, None, "No variant has results of all its runs.")
+        return Picture(title, None, "No variant has results for all of its runs.")
     unit = _unit(found)
     figure, names = frame(height=100 + 40 * len(rows)), [_escape(row.name) for row in rows]
     runs = [(name, value) for name, row in zip(names, rows, strict=True) for value in found.values[row.name].values()]
@@ -135,14 +135,14 @@ def _unit(found: Experiment) -> units.Unit:
 
 
 def _bars(own: Sequence[Interval], worth: float) -> dict[str, Any]:
-    """Return error bars; none where an interval is infinite."""
+    """Return Plotly error bars for the intervals, divided by the unit size `worth`; infinite bounds get no bar."""
     above = [(each.high - each.mean) / worth if isfinite(each.high) else 0.0 for each in own]
     below = [(each.mean - each.low) / worth if isfinite(each.low) else 0.0 for each in own]
     return {"type": "data", "symmetric": False, "array": above, "arrayminus": below}
 
 
 def by_value(found: Experiment) -> Iterator[Picture]:
-    """Draw the measure by each setting that has several numbers, a line for each combination of the others."""
+    """Plot the metric against each swept numeric setting, with a line for each combination of the other settings."""
     settings = [row.variant.settings for row in found.rows if row.name in found.intervals]
     for key in settings[0] if settings else ():
         values = sorted({each[key] for each in settings if _is_number(each.get(key))})
@@ -169,7 +169,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _lines(found: Experiment, key: str) -> dict[str, list[Row]]:
-    """Return the rows by the values of all settings but one."""
+    """Group the rows by the values of all varied settings except `key`."""
     lines = dict[str, list[Row]]()
     for row in found.rows:
         if row.name in found.intervals:
@@ -180,7 +180,7 @@ def _lines(found: Experiment, key: str) -> dict[str, list[Row]]:
 
 
 def curves(found: Experiment) -> Picture:
-    """Draw the runs over time, those of a variant as a line with a band."""
+    """Plot each variant's learning curve as a line with a band over its seeds."""
     shown = [row for row in found.ranking if not row.failures][:_CURVES]
     runs = [(row.name, load(outcome.folder)) for row in shown for outcome in row.outcomes.values()]
     picture = learning_curves([record for _, record in runs], [name for name, _ in runs])

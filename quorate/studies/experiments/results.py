@@ -1,4 +1,4 @@
-"""An experiment as Python programs and notebooks get it."""
+"""The results object that the Python API returns for an experiment."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, repr=False)
 class Results(Experiment):
-    """The result of an experiment: printed, or at the end of a notebook's cell, it is a table.
+    """The result of an experiment, shown as a table when printed or at the end of a notebook cell.
 
     Args:
-        report: the page with its charts.
+        report: path of the HTML report with the charts.
     """
 
     report: Path
 
     @classmethod
     def of(cls, found: Experiment, title: str, to: Path) -> Results:
-        """Write the page of an experiment, and return its results."""
+        """Write the experiment's HTML report to the path `to`, and return its `Results`."""
         return cls(found.rows, found.measure, page.write(found, title, to))
 
     def frame(self) -> polars.DataFrame:

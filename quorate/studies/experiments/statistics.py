@@ -1,11 +1,11 @@
 """Confidence intervals and tests for few seeds.
 
-A percentile bootstrap of 3 to 5 values holds the true mean in 69 to 85 % of cases. Student's t at 97 % holds it in 97 %
-if values are normal, and still in 91 % if they are as skewed as an exponential distribution
+A percentile bootstrap of 3 to 5 values covers the true mean in 69 to 85 % of cases. Student's t at 97 % covers it in 97
+% if values are normal, and still in 91 % if they are as skewed as an exponential distribution
 (`benchmarks/accuracy/comparisons.py` measures this).
 
-Measures such as an accuracy are rounded, so that a few values can be equal by chance. Their deviation is taken for at
-least that of rounding.
+Metrics such as accuracy take discrete values, so a few values can be equal by chance. Their standard deviation is
+therefore taken to be at least that of the rounding error.
 
 Differences have simultaneous intervals: they hold for all pairs of methods at once, and so also for the pairs with the
 method that comes first in the same data. Hsu's comparisons with the best and Tukey's test are narrower, but assume that
@@ -46,16 +46,16 @@ class Interval:
 
     @property
     def holds_zero(self) -> bool:
-        """Whether zero is a possible value."""
+        """Whether the interval contains zero."""
         return self.low <= 0 <= self.high
 
     def within(self, most: float) -> Interval:
-        """Return it without what is impossible for a share, which is at most 1; other measures have no limit."""
+        """Return the interval clipped to [0, `most`], or unchanged if `most` is infinite."""
         return self if most == inf else Interval(self.mean, max(0.0, self.low), min(self.high, most))
 
 
 def resolution(values: Iterable[Iterable[float]]) -> float:
-    """Return the step in which values of each method are rounded: 1/360 for an accuracy on 360 samples, or about 0."""
+    """Return the granularity of the methods' values: 1/360 for an accuracy on 360 samples, about 0 if continuous."""
     step = 0.0
     for each in values:
         for low, high in pairwise(sorted(each)):
@@ -64,6 +64,7 @@ def resolution(values: Iterable[Iterable[float]]) -> float:
 
 
 def _common_divisor(one: float, other: float) -> float:
+    """Return the greatest common divisor of two floats, up to a small tolerance."""
     while other > _EQUAL:
         rest = one % other
         one, other = other, 0.0 if other - rest < _EQUAL else rest
@@ -71,10 +72,10 @@ def _common_divisor(one: float, other: float) -> float:
 
 
 def interval(values: Sequence[float], step: float = 0.0, level: float = LEVEL) -> Interval:
-    """Return the interval of Student's t for the mean of independent values.
+    """Return Student's t confidence interval for the mean of independent values.
 
     Args:
-        step: their `resolution`.
+        step: the granularity of the values; see `resolution`.
     """
     mean, count = fmean(values), len(values)
     if count < 2:
@@ -83,6 +84,7 @@ def interval(values: Sequence[float], step: float = 0.0, level: float = LEVEL) -
 
 
 def _around(mean: float, error: float, freedom: float, level: float) -> Interval:
+    """Return Student's t interval for a mean with the given standard error and degrees of freedom."""
     half = float(stdtrit(freedom, (1 + level) / 2)) * error
     return Interval(mean, mean - half, mean + half)
 
@@ -109,7 +111,7 @@ class Difference:
 
     @property
     def shown(self) -> bool:
-        """Whether the methods differ by more than luck explains."""
+        """Whether the difference is statistically significant: its interval excludes zero."""
         return not self.interval.holds_zero
 
     def reverse(self) -> Difference:
@@ -132,8 +134,9 @@ def differences(
 
     Args:
         values: each method's values, by its name and the seed.
-        level: the probability that all intervals hold their true differences.
-        gaps: the amount by which each method's mean may be too large, as a time is that is only known at evaluations.
+        level: the probability that all intervals contain their true differences.
+        gaps: the amount by which each method's mean may be overestimated, e.g. a time that is only known at
+            evaluations.
     """
     known = {name: each for name, each in values.items() if len(each) > 1}
     if len(known) < 2:
@@ -152,6 +155,7 @@ def _relative_width(difference: Difference) -> float:
 
 
 def _compare_paired(values: Mapping[str, Mapping[int, float]], step: float, level: float) -> Iterator[Difference]:
+    """Yield the seed-by-seed difference of each pair of methods, with simultaneous paired t intervals."""
     names, seeds = list(values), sorted(next(iter(values.values())))
     table = np.array([[values[name][seed] for seed in seeds] for name in names])  # (methods, seeds)
     variances = np.maximum(table.var(axis=1, ddof=1), step**2 / 12)
@@ -212,7 +216,7 @@ def _quantile(freedom: float, probability: float) -> float:
 
 
 def _compare_unpaired(values: Mapping[str, Mapping[int, float]], step: float, level: float) -> Iterator[Difference]:
-    """Yield Welch's intervals.
+    """Yield the difference of each pair of methods, with Bonferroni-corrected Welch intervals.
 
     Source: B. L. Welch, "The generalization of 'Student's' problem when several different population variances are
     involved", Biometrika 34, 1947.
@@ -227,7 +231,7 @@ def _compare_unpaired(values: Mapping[str, Mapping[int, float]], step: float, le
 
 
 def _widen(difference: Difference, below: float, above: float) -> Difference:
-    """Return a difference whose interval reaches at least so far below and above its mean."""
+    """Return the difference with its interval extended to at least [mean - `below`, mean + `above`]."""
     own = difference.interval
     slack = _EQUAL * (below + above)  # clocks are sums of floats, so a difference of exactly one gap is not exact
     coarse = Interval(own.mean, own.mean - below - slack, own.mean + above + slack)

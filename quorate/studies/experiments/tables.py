@@ -41,15 +41,15 @@ def difference_label(found: Experiment) -> str:
 
 
 def mark_verdict(found: Experiment, row: Row) -> str:
-    """Return a variant's verdict for a table, where it must not be read without its caveat."""
+    """Return a variant's verdict for a table, with "selected on test" appended where that caveat applies."""
     return ", ".join(filter(None, [verdict(found, row), "selected on test" if row.selected_on_test else ""]))
 
 
 def cells(found: Experiment, deviations: bool = False) -> tuple[list[str], list[list[Cell]]]:
-    """Return heads and rows, the best mean first.
+    """Return the results table's column headings and rows, the best mean first.
 
     Args:
-        deviations: standard deviations in place of the intervals, as papers have them.
+        deviations: whether to show standard deviations instead of confidence intervals, as papers do.
     """
     measure, has_spread = found.measure, found.seeds > 1
     name = measure.name if measure.target is None else measure.title if deviations else "until"
@@ -71,14 +71,14 @@ def cells(found: Experiment, deviations: bool = False) -> tuple[list[str], list[
 
 
 def _describe_test(found: Experiment) -> list[str]:
-    """Return a line on what the verdicts rest on, if anything was tested."""
+    """Return a line that describes the significance test behind the verdicts; empty if nothing was tested."""
     if not found.differences:
         return []
     return [f"{found.seeds} seeds; worse: the {difference_label(found)} of the seed-by-seed difference excludes 0"]
 
 
 def table(found: Experiment) -> Table:
-    """Return the experiment for the terminal."""
+    """Return the experiment's results as a terminal table."""
     made = drawn(*cells(found))
     lines = [*_describe_test(found), *notes(found), *describe_reuse(found)]
     made.caption = Text("\n".join(map(printable, lines)), style="table.caption")
@@ -94,7 +94,7 @@ def text(found: Experiment) -> str:
 
 
 def records(found: Experiment) -> list[dict[str, Any]]:
-    """Return a mapping for each run: variant, settings, seed, measures, costs, and its folder.
+    """Return a dict for each run: variant, settings, seed, metrics, costs, and run folder.
 
     With a target, the compared cost has a key such as `clock_seconds_until_target`; it is None if the run missed it.
     """
@@ -114,6 +114,7 @@ def records(found: Experiment) -> list[dict[str, Any]]:
 
 
 def _plain(value: Any) -> Any:
+    """Return a bool, number or string unchanged, and any other setting value as text."""
     return value if isinstance(value, bool | int | float | str) else text_of(value)
 
 

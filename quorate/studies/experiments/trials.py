@@ -1,9 +1,9 @@
-"""Trials: simulated runs of an experiment, each with its own folder, in which it is found again.
+"""Trials: the simulated runs of an experiment, each cached in its own folder.
 
-Their folders are below `runs/trials`, named by their cache key; see `quorate.studies.cache_key`. So a command that was
-interrupted continues, and a larger experiment reuses the runs of a smaller one. A finished run is never replaced:
-another run with the same key gets a folder with a number. `runs/trials/.cache` holds a lock for each key, and for each
-run the record of the files that it has read.
+The folders are below `runs/trials`, named by their cache key; see `quorate.studies.cache_key`. So an interrupted
+command resumes, and a larger experiment reuses the runs of a smaller one. A finished run is never replaced: another run
+with the same key gets a folder with a numeric suffix. `runs/trials/.cache` holds a lock for each key, and for each run
+the record of the files that it has read.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _WHY = "the run is one of an experiment"
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a trial.
+    """The result of a trial, or the reason why it failed.
 
     Args:
-        folder: of the run.
-        result: as `quorate run --json` prints it; {} if it failed.
-        failed: why, or "".
+        folder: the run folder.
+        result: the run's result, as `quorate run --json` prints it; {} if it failed.
+        failed: the error message, or "" if the run succeeded.
         reused: Whether the result was stored by an earlier or a concurrent command, and not computed by this one.
         unidentified: The reason why the result will never be reused, or "".
         test_targets: A digest of the targets on which the run was evaluated, or "" if it is not known.
@@ -57,7 +57,7 @@ class Outcome:
 
     @property
     def measures(self) -> dict[str, float]:
-        """All measures at the end, by name: on the test data, `loss` is among them."""
+        """The final metrics on the test data by name, including `loss`."""
         found = {**self.result.get("metrics", {}), **{name: self.result.get(name) for name in ("accuracy", "loss")}}
         return {name: float(value) for name, value in found.items() if isinstance(value, int | float)}
 
@@ -91,11 +91,11 @@ def carry_out(
     progress: Callable[[int], None] = lambda done: None,
     fresh: bool = False,
 ) -> list[Outcome]:
-    """Simulate recipes, except for those whose results are stored, and return what became of each.
+    """Simulate the recipes in parallel, reusing cached results, and return the outcome of each.
 
     Args:
-        processes: that train at once; None: one for each core.
-        progress: receives the number of finished ones.
+        processes: number of runs that train in parallel; None: one for each core.
+        progress: callback that receives the number of finished trials.
         fresh: Whether to simulate all recipes, also those whose results are stored.
 
     Raises:
@@ -128,7 +128,7 @@ def carry_out(
 
 
 def _find_folder(trial: _Trial) -> Path:
-    """Return the newest folder of a trial whose files are unchanged, or else a folder that does not exist yet."""
+    """Return the trial's newest run folder whose input files are unchanged, or else an unused folder path."""
     folders = [TRIALS / trial.stem]
     while (folders[-1] / "run.json").is_file():
         folders.append(TRIALS / f"{trial.stem}-{len(folders) + 1}")
@@ -137,6 +137,7 @@ def _find_folder(trial: _Trial) -> Path:
 
 
 def _record_path(folder: Path) -> Path:
+    """Return the path of the record of the files that the run in `folder` has read."""
     return _CACHE / f"{folder.name}.jsonl"
 
 
@@ -149,7 +150,7 @@ def _read_record(folder: Path) -> dict[str, str] | None:
 
 
 def _warn_of_old_trials(names: set[str]) -> None:
-    """Say why trials of recipes with these names are not reused, if a release without cache keys has made them."""
+    """Warn that trials of these recipes made by Quorate 0.3, which had no cache keys, are not reused."""
     versions = []
     for folder in TRIALS.glob("*"):
         if folder.name.rpartition("-")[0] in names and not _record_path(folder).exists():
@@ -204,6 +205,7 @@ def _simulate(trial: _Trial, folder: Path) -> None:
 
 
 def _read_outcome(folder: Path, trial: _Trial, *, reused: bool) -> Outcome:
+    """Read a finished trial's `Outcome` from its run folder; raise `RunError` if there is no result."""
     facts = run_folder.read(folder)
     if facts["result"] is None:
         raise RunError(f"`{folder}` holds no result", f"rm -r {folder}")

@@ -1,7 +1,7 @@
-"""Chooses settings for each method: all methods get the same number of runs, and the test data take no part.
+"""Tunes each method's settings by grid search, with the same number of runs per method and without the test data.
 
-The runs have other seeds than those of the results, and are evaluated on the task's validation data, or else on a part
-of the training data. The results are then those of new models, which learn from that part, too.
+Tuning runs use different seeds than the final runs, and are evaluated on the task's validation data, or else on a
+held-out part of the training data. The reported results come from new models, which train on that part, too.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from quorate.studies.experiments.trials import Outcome
 from quorate.studies.experiments.variants import Grid, Variant, variants
 
 SHARE = 0.2
-"""Of the training data, on which settings are compared."""
+"""The fraction of the training data that is held out to compare settings."""
 SEEDS = 3
-_AWAY = 1000  # from the seeds of the results
+_AWAY = 1000  # offset from the seeds of the final runs
 
 
 @dataclass(frozen=True)
 class Choice:
-    """The settings that suit a method best.
+    """The best settings found for a method.
 
     Args:
         variant: the method with these settings.
-        settings: by their keys.
-        notes: on values at the edge of the grid, beyond which better ones may lie.
+        settings: the chosen values, by recipe key.
+        notes: warnings about values at the edge of the grid, beyond which better ones may lie.
         runs: the outcomes of all combinations that were tried.
     """
 
@@ -43,16 +43,16 @@ class Choice:
 
 
 def tuned(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Wanted, seeds: int) -> list[Choice]:
-    """Choose among the combinations of a grid for each method, by the mean over some seeds.
+    """For each method, choose the grid combination with the best mean validation result over several seeds.
 
     Args:
-        seeds: for each combination.
+        seeds: number of seeds for each combination.
 
     Raises:
         QuorateError: if a combination can't run, or all runs of a method failed.
     """
     if seeds < 1:
-        raise RecipeError(f"settings are chosen by the runs of at least one seed, got {seeds}", "--tuning-seeds 3")
+        raise RecipeError(f"tuning needs at least one seed, got {seeds}", "--tuning-seeds 3")
     tried = [variants(method, grid) for method in methods]
     flat = [_evaluated_on_training_data(each) for own in tried for each in own]
     require_direction(wanted, [each.recipe for each in flat], options.data)
@@ -64,7 +64,7 @@ def tuned(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Want
         ranks = {place: _rank(each, measure) for place, each in enumerate(outcomes)}
         best = min(ranks, key=lambda place: ranks[place])
         if ranks[best][0] == inf:
-            raise RunError(f"`{method.name}` has no {measure.title} with any value that was tried", "other values")
+            raise RunError(f"`{method.name}` has no {measure.title} with any value that was tried", "try other values")
         settings = own[best].settings
         variant = replace(own[best], name=method.name, settings=method.settings)
         runs = tuple(run for each in outcomes for run in each.values())
@@ -73,13 +73,13 @@ def tuned(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Want
 
 
 def _evaluated_on_training_data(variant: Variant) -> Variant:
-    """Return a variant for which the test data are not needed, nor the baselines of a federation."""
+    """Return the variant set to evaluate on validation data, and to skip a federation's per-client baselines."""
     baselines = {"comparison.clients": 0} if variant.recipe.compares_clients else {}
     return variant.having({f"task.{VALIDATION_SHARE}": SHARE, **baselines})
 
 
 def _rank(outcomes: Mapping[int, Outcome], measure: Measure) -> tuple[float, float]:
-    """Return what is least for the best settings: the mean, and the mean loss between equal ones."""
+    """Return a sort key that is smallest for the best settings: the mean metric, with ties broken by mean loss."""
     values = [measure.value(each) for each in outcomes.values()]
     known = [value for value in values if value is not None]
     if len(known) < len(values):
@@ -89,7 +89,7 @@ def _rank(outcomes: Mapping[int, Outcome], measure: Measure) -> tuple[float, flo
 
 
 def at_edge(settings: Mapping[str, Any], grid: Grid) -> list[str]:
-    """Return a line on each number that is the smallest or the largest of its grid."""
+    """Return a warning for each chosen numeric value that is the smallest or the largest in its grid."""
     lines = []
     for key, value in settings.items():
         numbers = [each for each in grid[key] if isinstance(each, int | float) and not isinstance(each, bool)]

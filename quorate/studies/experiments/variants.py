@@ -1,4 +1,4 @@
-"""Variants of a recipe: some of its settings get other values."""
+"""Variants of a recipe: copies in which some settings are overridden."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from quorate.training.optimizer import optimizer_class
 Grid = Mapping[str, Sequence[Any]]
 """Values of settings, by their keys in a recipe: `optimizer.lr`, `program.name`."""
 _RIVALS = {"program.steps": "epochs", "program.epochs": "steps"}
-"""Settings in place of which another one may stand."""
+"""Mutually exclusive settings: setting the key removes the named alternative from the same table."""
 
 
 @dataclass(frozen=True)
 class Variant:
-    """A row of an experiment.
+    """A recipe with some settings overridden, which forms one row of an experiment.
 
     Args:
-        settings: the values that make it differ from others, by their keys.
-        left_out: settings of the recipe for which it has no use.
+        settings: the values that distinguish this variant, by recipe key.
+        left_out: settings of the original recipe that were dropped because the variant does not use them.
     """
 
     name: str
@@ -45,7 +45,7 @@ class Variant:
         return resolve(*self.source)
 
     def having(self, values: Mapping[str, Any]) -> Variant:
-        """Return it with other values; names come first, because settings belong to what they name.
+        """Return a copy with these settings overridden; component names are applied before their settings.
 
         Raises:
             RecipeError: if the recipe can't run with them.
@@ -59,17 +59,17 @@ class Variant:
 
 
 def parse(words: Sequence[str]) -> dict[str, list[Any]]:
-    """Read `optimizer.lr=0.01,0.1`; values are written as in a recipe, texts also without quotation marks.
+    """Parse arguments such as `optimizer.lr=0.01,0.1` into a grid; values are TOML, or unquoted strings.
 
     Raises:
-        RecipeError: if a word is of another form, or a setting is named twice.
+        RecipeError: if an argument is malformed, or a setting is given twice.
     """
     grid = dict[str, list[Any]]()
     for word in words:
         key, equals, texts = word.partition("=")
         values = [_value(text) for text in _split(texts)]
         if not equals or not key or "" in values:
-            raise RecipeError(f"`{word}` does not say which values a setting gets", "optimizer.lr=0.01,0.1")
+            raise RecipeError(f"`{word}` is not of the form KEY=VALUE,VALUE", "optimizer.lr=0.01,0.1")
         if key in grid:
             raise RecipeError(f"`{key}` is given twice", f"{key}={','.join(map(str, [*grid[key], *values]))}")
         grid[key] = values
@@ -92,6 +92,7 @@ def _split(text: str) -> list[str]:
 
 
 def _value(text: str) -> Any:
+    """Parse text as a TOML value; return the text itself if it is not one."""
     try:
         value = tomllib.loads(f"value = {text}")["value"]
         return value if isinstance(value, bool | int | float | str | list | dict) else text
@@ -100,7 +101,7 @@ def _value(text: str) -> Any:
 
 
 def variants(of: Variant, grid: Grid) -> list[Variant]:
-    """Return a variant with each combination of values.
+    """Return one variant of the base variant `of` for each combination of values in the grid.
 
     Raises:
         RecipeError: if a combination can't run.
@@ -116,12 +117,14 @@ def variants(of: Variant, grid: Grid) -> list[Variant]:
 
 
 def unique(names: Sequence[str]) -> list[str]:
-    """Return names of which no two are alike: equal ones get their place."""
+    """Return the names, with the 1-based position appended to each duplicate."""
     return [name if names.count(name) == 1 else f"{name} ({place})" for place, name in enumerate(names, start=1)]
 
 
 def _called(key: str, value: Any, among: Collection[str]) -> str:
-    """Return a setting in a variant's name: what names a part alone, and others with their key's last part."""
+    """Format a setting for a variant's name: a component as its bare name, anything else as `key=value`. The key is
+    shortened to its last segment if that is unambiguous among the keys `among`.
+    """
     if (key in PARTS or key.endswith(".name")) and not isinstance(value, Mapping | list):
         return text_of(value)
     last = key.rpartition(".")[2]
@@ -130,22 +133,24 @@ def _called(key: str, value: Any, among: Collection[str]) -> str:
 
 
 def text_of(value: Any) -> str:
-    """Return a value as a person would name it, also that of an object."""
+    """Format a setting's value for display; functions and classes are shown by name."""
     if isinstance(value, partial):
         return f"{text_of(value.func)}({', '.join(f'{key}={text_of(each)}' for key, each in value.keywords.items())})"
     return f"{value:g}" if isinstance(value, float) else str(getattr(value, "__name__", value))
 
 
 def _names_part(key: str, value: Any) -> bool:
+    """Return whether a setting selects a component by name, as `program.name` does."""
     table, _, last = key.partition(".")
     return table in PARTS and table not in OF_LISTS and (last == "name" or (not last and isinstance(value, str)))
 
 
 def _with_value(variant: Variant, key: str, value: Any) -> Variant:
+    """Return a copy of the variant in which the setting at the dotted `key` has the given value."""
     source = variant.source
     tables = deepcopy(dict(source.tables))
     if key == "seed":
-        raise RecipeError("the seeds of an experiment are not among its values", "--seeds 5")
+        raise RecipeError("`seed` can't be swept like other settings", "--seeds 5")
     if _names_part(key, value):
         kind = key.partition(".")[0]
         table, left_out = _renamed(kind, tables.get(kind, DEFAULTS.get(kind, {})), value, source.folder)
@@ -163,14 +168,14 @@ def _with_value(variant: Variant, key: str, value: Any) -> Variant:
     if isinstance(place, list):
         place = _entry(place, last if last.isdigit() else "0", key)
     if not isinstance(place, dict):
-        raise RecipeError(f"`{key}` is no setting: `{'.'.join(path)}` is {place!r}", "optimizer.lr=0.01,0.1")
+        raise RecipeError(f"`{key}` is not a setting: `{'.'.join(path)}` is {place!r}", "optimizer.lr=0.01,0.1")
     place[last] = value
     place.pop(_RIVALS.get(key, ""), None)
     return replace(variant, source=source._replace(tables=tables))
 
 
 def _entry(tables: list[Any], part: str, key: str) -> Any:
-    """Return a table of a list by its number from 0."""
+    """Return the table at the 0-based index `part` of an array of tables; raise `RecipeError` if there is none."""
     if not part.isdigit() or int(part) >= len(tables):
         name = key.partition(".")[0]
         raise RecipeError(f"`{key}`: the recipe has {len(tables)} [[{name}]], numbered from 0", f"{name}.0.name=...")
@@ -178,7 +183,7 @@ def _entry(tables: list[Any], part: str, key: str) -> Any:
 
 
 def _renamed(kind: str, table: Any, name: Any, folder: Path) -> tuple[dict[str, Any], list[str]]:
-    """Return the table of another part, and the settings of the old one that it does not have."""
+    """Return the table switched to the component `name`, and the keys dropped because that component lacks them."""
     part = optimizer_class(str(name)) if kind == "optimizer" else None
     part = registry.find(kind, name, folder) if part is None else part
     own = registry.settings(part) if kind != "optimizer" else inspect.signature(part).parameters
@@ -191,7 +196,7 @@ def _renamed(kind: str, table: Any, name: Any, folder: Path) -> tuple[dict[str, 
 
 
 def _without_unused(variant: Variant) -> Variant:
-    """Return a variant without the tables for which its program has no use."""
+    """Return the variant without the recipe tables that its program does not use."""
     source = variant.source
     program = registry.find("program", source.tables.get("program", {}).get("name"), source.folder)
     unused = [kind for kind in OF_PROGRAM if kind in source.tables and kind not in parts_of(program).values()]

@@ -1,6 +1,6 @@
-"""Calls a function for many items on all cores: each process computes one item after another.
+"""A process pool that maps a function over items, sending each process one item at a time.
 
-A pool of `concurrent.futures` gives its processes items ahead, and prints a traceback for each of them after Ctrl-C.
+`concurrent.futures` is not used because it queues items in advance, and prints a traceback for each after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from quorate.core.errors import RunError
 from quorate.core.parent_process import choose_context, end_with_parent
 from quorate.core.registry import OwnFiles
 
-_ENDING = 60.0  # seconds in which a process can write down how far it is; mostly, it takes a tenth
+_ENDING = 60.0  # seconds that an interrupted process gets to save its progress; it usually needs a tenth
 
 
 def prepare(module: str) -> None:
-    """Begin to import a module, once for all later processes; it takes seconds, in which this one can go on."""
+    """Start the fork server and let it import a module in the background, so that later processes start quickly."""
     if choose_context().get_start_method() != "forkserver":
         return
     get_context("forkserver").set_forkserver_preload([module])
@@ -38,11 +38,11 @@ def prepare(module: str) -> None:
 
 
 def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int) -> Iterator[tuple[int, Any]]:
-    """Yield the number and the result of each item, as soon as it is known.
+    """Apply `function` to the items in parallel processes, and yield (index, result) as each one finishes.
 
     Args:
-        function: of a module, or a `partial` of one; an exception that it raises is raised here.
-        processes: at most so many; each is interrupted, as by Ctrl-C, if no more results are taken.
+        function: a module-level function, or a `partial` of one; its exceptions are re-raised in the caller.
+        processes: maximum number of processes; they are interrupted, as by Ctrl-C, if the caller stops iterating.
 
     Raises:
         RunError: if a process was killed.
@@ -68,7 +68,7 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
                     result, raised = ready.recv()
                 except (EOFError, ConnectionResetError) as error:
                     raise RunError(
-                        "a process that trains was killed, perhaps because memory ran out", "--processes 1"
+                        "a training process was killed, perhaps because memory ran out", "--processes 1"
                     ) from error
                 if raised is not None:
                     ready.close()
@@ -92,7 +92,7 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
 
 @contextmanager
 def _without_main() -> Iterator[None]:
-    """Hide the program's main module, which new processes would run, too; see `multiprocessing.spawn`."""
+    """Temporarily hide `__main__`, so that new processes don't re-run it; see `multiprocessing.spawn`."""
     main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
     try:
         yield
@@ -101,6 +101,7 @@ def _without_main() -> Iterator[None]:
 
 
 def _serve(_: OwnFiles, connection: Connection, function: Callable[[Any], Any]) -> None:
+    """Run a pool process: receive items, and send back (result, exception) pairs until the connection closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
     signal.signal(signal.SIGTERM, _interrupt)
     end_with_parent()

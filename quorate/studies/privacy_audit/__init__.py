@@ -1,1 +1,1 @@
-"""The privacy audit of a recipe: attacks on what each party of a run sees, and what to change against them."""
+"""The privacy audit of a recipe: attacks on what each party of a run sees, and proposed countermeasures."""

@@ -1,4 +1,4 @@
-"""Which attacks are run on which party's view, each within a budget of time."""
+"""Selects and runs the attacks on each party's view, each within a time budget."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from quorate.studies.privacy_audit.parties import RunViews
 from quorate.tasks import Data
 
 Attack = Callable[[RunViews, Callable[[float], None]], Sequence[Finding]]
-"""Attacks one party's view; the second argument receives the share that is done."""
+"""A function that attacks one party's view; its second argument is a callback for the completed fraction."""
 
 SECONDS = 30.0
-"""For each part; at least one update is always attacked."""
+"""The time budget of each part of the audit; at least one update is always attacked."""
 _ROUNDS = 6  # of which updates are attacked
 _STEPS, _FEWEST_STEPS = 300, 20  # of an iterative attack
 _BATCH = 64  # samples that it searches for at once, at most
@@ -33,10 +33,10 @@ _OPERATIONS = 3e10  # floating-point operations that shadow models may take
 
 
 def on_updates(played: RunViews, views: Sequence[View], progress: Callable[[float], None]) -> list[Finding]:
-    """Run reconstruction attacks on single updates, and on means, of some rounds.
+    """Run reconstruction attacks on individual and averaged updates from a sample of rounds.
 
     Args:
-        views: of one party, by round.
+        views: one party's views, by round.
     """
     targets, found, until = list(_targets(views)), list[Finding](), time.monotonic() + SECONDS
     if not targets:
@@ -54,7 +54,7 @@ def on_updates(played: RunViews, views: Sequence[View], progress: Callable[[floa
 
 
 def _targets(views: Sequence[View]) -> Iterator[tuple[str, View]]:
-    """Yield views of a single update, and whose it is: in some rounds, the smallest client and one of median size."""
+    """Yield (client label, view of one update) to attack: the smallest and a median-sized client in a few rounds."""
     if len(views) == 1:
         (view,) = views
         for name in list(view.updates)[:_ROUNDS]:
@@ -68,13 +68,13 @@ def _targets(views: Sequence[View]) -> Iterator[tuple[str, View]]:
 
 
 def _truth(played: RunViews, view: View) -> dict[str, Data]:
-    """Return the samples that each update of a view was computed on, or many of them."""
+    """Return the samples on which each update of a view was computed, subsampled if there are very many."""
     data, rand = played.training.task.train, played.training.rand.fold("audit", "truth")
     return {name: _some(data, played.samples[view.round, name], rand) for name in view.updates}
 
 
 def on_clients(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
-    """Run membership inference on the updates of single clients over the rounds, if the server reads them."""
+    """Run membership inference on individual clients' updates across rounds, if the server can read them."""
     names = [name for view in played.server for name in view.updates if name.startswith("client ")]
     data, rand = played.training.task.train, played.training.rand.fold("audit", "clients")
     if not names or not len(played.training.task.test):
@@ -93,8 +93,8 @@ def on_clients(played: RunViews, progress: Callable[[float], None]) -> Sequence[
 def on_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
     """Run membership inference on the final model, which every participant has.
 
-    Members are training samples, others are test samples. Shadow models take as many passes over their samples as the
-    run over its own, if that is affordable.
+    Members are training samples, non-members are test samples. Shadow models train for as many epochs as the run did,
+    if the compute budget allows it.
     """
     rand = played.training.rand.fold("audit", "model")
     if not len(played.training.task.test):
@@ -113,13 +113,13 @@ def on_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Fi
 
 
 def training_and_other_samples(played: RunViews, rand: Rand) -> tuple[Data, Data]:
-    """Return training samples, and as many test samples at most."""
+    """Return random training samples (members) and test samples (non-members), both capped by the time budget."""
     used, most = torch.cat(list(played.training.shards)).unique(), _affordable_samples(played, 1)
     return _some(played.training.task.train, used, rand, most), _test_samples(played, rand, most)
 
 
 def on_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
-    """Guess the sensitive attributes of people whose other data are known, by the final model."""
+    """Use the final model to infer sensitive attributes of people whose other features are known."""
     rand, found = played.training.rand.fold("audit", "attributes"), list[Finding]()
     attributes = played.training.task.attributes
     if not attributes or len(played.training.task.test) < _FEWEST:
@@ -144,18 +144,18 @@ def on_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequen
 
 
 def _measurable(findings: Sequence[Finding], others: Data) -> list[Finding]:
-    """Return the findings without those at false-positive rates that so few samples can't show."""
+    """Drop the findings at false-positive rates that are too low to measure with the non-member samples `others`."""
     return [each for each in findings if each.chance >= _FEWEST / len(others)]
 
 
 def _spread(count: int, most: int) -> list[int]:
-    """Return at most so many places of a list, but two, evenly spread, with the first and the last."""
+    """Return up to max(2, `most`) evenly spaced indices into `count` items, including the first and the last."""
     chosen = min(count, max(2, most))
     return [place * (count - 1) // max(1, chosen - 1) for place in range(chosen)]
 
 
 def _affordable_samples(played: RunViews, models: float) -> int:
-    """Return of how many members, and as many others, so many models can compute the losses in time."""
+    """Return how many members (and as many non-members) `models` models can evaluate within the time budget."""
     each = 2 * models * operations(played.training) / 3  # without the backward pass
     return min(_SAMPLES, max(_FEWEST_SAMPLES, int(SECONDS / 4 * PER_SECOND / each)))
 
@@ -166,7 +166,7 @@ def _test_samples(played: RunViews, rand: Rand, most: int) -> Data:
 
 
 def _some(data: Data, indices: Tensor, rand: Rand, most: int = _SAMPLES) -> Data:
-    """Return at most so many of the samples at these positions, drawn at random."""
+    """Return a random subset of at most `most` of the samples at `indices`."""
     chosen = indices[torch.randperm(len(indices), generator=rand.generator())[:most]]
     return Data(data.x[chosen], data.y[chosen])
 
@@ -178,6 +178,6 @@ PARTS: Mapping[str, Attack] = {
     "participants": lambda played, progress: on_updates(played, played.peer, progress),
     "model": on_model,
 }
-"""By name, in the order of the report."""
+"""The audit's attacks by name, in the order of the report."""
 OF_TABLES: Mapping[str, Attack] = {"attributes": on_attributes}
-"""For tasks that name sensitive attributes."""
+"""Additional attacks for tasks that declare sensitive attributes."""

@@ -1,4 +1,4 @@
-"""An audit: the recipe is played, every attack that fits is run on what each party sees, and changes are proposed.
+"""A privacy audit: simulates the recipe, runs every applicable attack on each party's view, and proposes changes.
 
 Finished parts are lines of `parts.jsonl` in the audit's folder, so that the same command resumes an interrupted audit.
 """
@@ -28,11 +28,11 @@ from quorate.studies.used_files import is_unchanged, record_files
 from quorate.training.training import Training
 
 Progress = Callable[[float], None]
-"""Receives the share that is done."""
+"""Callback that receives the completed fraction."""
 
 FILE = "parts.jsonl"
 FORMAT = 2
-"""Of the lines; audits of another one are not continued."""
+"""The format version of the stored lines; audits stored in another version are not resumed."""
 _PLAYING = 0.2  # share of an audit's time, for its progress
 
 
@@ -41,12 +41,12 @@ class Audit:
     """The result of an audit.
 
     Args:
-        recipe: that was played.
-        facts: `rounds` that were played, `of` all, `accuracy`, `sizes`: samples of each participant, and `norm`: the
-            median norm of the updates; of split learning, `split`; with differential privacy, `epsilon` or
-            `example_epsilon`.
+        recipe: the audited recipe.
+        facts: statistics of the simulated run: `rounds` simulated, `of` (total rounds), `accuracy`, `sizes` (samples of
+            each participant) and `norm` (median update norm); for split learning also `split`; with differential
+            privacy, `epsilon` or `example_epsilon`.
         findings: see `records_of`; with differential privacy, those about membership have a `limit`.
-        bounds: of all attacks on membership by the final model; see `quorate.studies.privacy_audit.limits`.
+        bounds: bounds on all membership attacks on the final model; see `quorate.studies.privacy_audit.limits`.
         reused: The number of attacks whose findings an earlier audit has stored, and that were not repeated.
     """
 
@@ -70,12 +70,13 @@ def audit(
     final: Callable[[Training], Tensor | None] = lambda training: None,
     fresh: bool = False,
 ) -> Audit:
-    """Audit a recipe, or continue its audit.
+    """Run the privacy audit of a recipe, resuming from any cached parts.
 
     Args:
-        folder: for finished parts.
+        folder: the folder in which finished parts are cached.
         data: the folder of data sets.
-        final: returns the parameters (d,) of a finished run, if there is one, in place of those that the audit trains.
+        final: callback that returns a finished run's parameters (d,) to attack instead of those that the audit trains,
+            or None.
         fresh: Whether to repeat the parts that are stored.
 
     Raises:
@@ -92,6 +93,7 @@ def audit(
     with record_files(key.task, ignore=folder) as files:
 
         def add(name: str, found: Any) -> None:
+            """Cache a finished part of the audit, and mark it as newly computed."""
             store.add({"part": name, "found": found, "files": dict(files)})
             parts[name] = found
             earlier.discard(name)
@@ -118,7 +120,7 @@ def audit(
 
 
 def _played(recipe: Recipe, training: Training, given: Tensor | None, progress: Progress) -> RunViews:
-    """Play the recipe; a finished run's own model replaces that of the played rounds."""
+    """Simulate the recipe and record each party's view; `given` parameters, if any, replace the final model."""
     played = views_of(recipe, training, lambda done, of: progress(_PLAYING * done / of))
     if given is None:
         return played
@@ -130,17 +132,18 @@ def _played(recipe: Recipe, training: Training, given: Tensor | None, progress: 
 
 
 def parts_of(recipe: Recipe, training: Training) -> Mapping[str, Attack]:
-    """Return the attacks on what the parties of a recipe see, by name, in the order of the report."""
+    """Return the attacks that apply to a recipe, by name, in the order of the report."""
     own = split_attacks.PARTS if recipe.tables["program"]["name"] == SPLIT else {}
     return {**own, **PARTS, **(OF_TABLES if training.task.attributes else {})}
 
 
 def _within(progress: Progress, start: float, width: float, share: float) -> None:
-    """Report the progress of a part as one of the whole."""
+    """Report a part's completed fraction as overall progress in the range [`start`, `start` + `width`]."""
     progress(start + width * share)
 
 
 def _facts(played: RunViews) -> dict[str, Any]:
+    """Return the simulated run's statistics for `Audit.facts`: rounds, accuracy, shard sizes and update norm."""
     views = [*played.server, *played.network] or list(played.peer)
     norms = [float(update.norm()) for view in views for update in view.updates.values()]
     split = {} if played.split is None else {"split": played.split.facts()}

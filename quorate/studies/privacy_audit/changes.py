@@ -1,4 +1,4 @@
-"""Changes of a recipe that let its run reveal less: settings that can be typed into it, and why each of them helps."""
+"""Proposes recipe settings that make a run leak less, and explains why each of them helps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.runs.federation.expected_privacy import expected_epsilon, strength
 from quorate.runs.recipe.recipe import Recipe, resolve
 
 SMALL = 20
-"""Samples of a client below which its update often shows some of them exactly."""
+"""The number of samples below which a client's update often reveals some of them exactly."""
 _FEW = 0.2  # share of such clients that a federation can do without
 _NOISE = 0.5
 _NO_PEEK = 1.0  # weight; a tenth of it hides nothing
@@ -23,11 +23,11 @@ _NO_PEEK = 1.0  # weight; a tenth of it hides nothing
 
 @dataclass(frozen=True)
 class Change:
-    """Settings that belong together.
+    """A group of recipe settings that together form one countermeasure.
 
     Args:
-        tables: new values by key, by table of the recipe, e.g. "privacy".
-        why: what they do against which attack.
+        tables: new values by recipe table (e.g. "privacy") and key.
+        why: explanation of how the settings help, and against which attack.
     """
 
     tables: Mapping[str, Mapping[str, Any]]
@@ -41,7 +41,7 @@ class Change:
 
 
 def _lines(table: Mapping[str, Any]) -> list[str]:
-    """Return the settings of a table as lines of TOML; tables in it stay on their line."""
+    """Return a table's settings as TOML lines, with nested tables written inline."""
     return [
         f"{key} = {{{', '.join(_lines(value))}}}" if isinstance(value, Mapping) else tomli_w.dumps({key: value}).strip()
         for key, value in table.items()
@@ -49,10 +49,10 @@ def _lines(table: Mapping[str, Any]) -> list[str]:
 
 
 def with_changes(recipe: Recipe, changes: Sequence[Change]) -> Recipe:
-    """Return a recipe with other settings.
+    """Return the recipe with the changes applied.
 
     Raises:
-        RecipeError: if they don't fit its other parts.
+        RecipeError: if the changes are incompatible with the rest of the recipe.
     """
     whole = tomllib.loads(recipe.to_toml())
     for change in changes:
@@ -67,13 +67,13 @@ def with_changes(recipe: Recipe, changes: Sequence[Change]) -> Recipe:
 def advise(
     recipe: Recipe, sizes: Sequence[int], norm: float, leaks: Set[str], split: Mapping[str, Any] | None = None
 ) -> tuple[list[Change], dict[str, str]]:
-    """Return changes that fit the recipe and each other, the most effective first, and those that don't, with reasons.
+    """Return compatible countermeasures for the leaks, most effective first, and rejected ones with the reasons.
 
     Args:
         sizes: numbers of samples of the participants.
         norm: the median norm of the updates.
         leaks: parties whose attacks have succeeded.
-        split: of split learning, see `SplitRun.facts`.
+        split: statistics of a split learning run (see `SplitRun.facts`); None for other programs.
     """
     chosen, refused = list[Change](), dict[str, str]()
     if split is None:
@@ -92,7 +92,7 @@ def advise(
 def _candidates(
     recipe: Recipe, sizes: Sequence[int], norm: float, leaks: Set[str], chosen: Sequence[Change]
 ) -> Iterator[Change]:
-    """Yield changes; `chosen` grows by each that fits, before the next one is made."""
+    """Yield candidate countermeasures; the caller appends each accepted one to `chosen` before the next is made."""
     program = recipe.program.keywords
     if not leaks:
         return
@@ -103,14 +103,14 @@ def _candidates(
         return
     cohort, clients = program.get("cohort", 10), recipe.workers
     if "server" in leaks and not recipe.privacy.secure_aggregation:
-        yield Change({"privacy": {"secure_aggregation": True}}, "the server can read sums of updates only")
+        yield Change({"privacy": {"secure_aggregation": True}}, "the server can read only sums of updates")
     small = sum(size < SMALL for size in sizes)
     if 0 < small <= _FEW * len(sizes):
         require = {**(program.get("require") or {}), "samples": SMALL}
         yield Change({"program": {"require": require}}, f"clients with fewer than {SMALL} samples do not take part")
     if cohort < clients:
         cohort = min(2 * cohort, clients)
-        yield Change({"program": {"cohort": cohort}}, "a sum of more clients shows less of each")
+        yield Change({"program": {"cohort": cohort}}, "a sum over more clients reveals less about each")
     if leaks - {"server"} and not recipe.privacy.noise_multiplier:
         why = "noise hides whether a client has taken part, at the cost of accuracy"
         noise = {"clip_norm": _rounded(norm), "noise_multiplier": _NOISE}
@@ -122,7 +122,7 @@ def _candidates(
 
 
 def _with_epsilon(change: Change, changed: Recipe) -> Change:
-    """Return a change that adds noise, and say how much it protects."""
+    """Return a noise-adding change with the resulting epsilon appended to its explanation."""
     value = expected_epsilon(changed)
     return replace(change, why=f"{change.why}; epsilon = {value:.3g} after all rounds: {strength(value)}")
 
@@ -130,17 +130,17 @@ def _with_epsilon(change: Change, changed: Recipe) -> Change:
 def _of_split_learning(
     recipe: Recipe, leaks: Set[str], split: Mapping[str, Any], refused: dict[str, str]
 ) -> Iterator[Change]:
-    """Yield changes of a recipe of split learning; what the model does not allow is added to `refused`."""
+    """Yield countermeasures for a split learning recipe; those that the model rules out are added to `refused`."""
     program, cuts = recipe.program.keywords, [tuple(each) for each in split["cuts"]]
     cut, last = program.get("cut", 2), program.get("last", 0)
     if "server" in leaks:
         if not last and (cut, 1) in cuts:
-            last, why = 1, "labels are not sent any more; a server can still guess them from derivatives"
+            last, why = 1, "labels are no longer sent; a server can still guess them from gradients"
             yield Change({"program": {"last": 1}}, why)
         elif not last:
             refused["[program] last = 1"] = f"with cut = {cut}, no trained layer would be left for the server"
         if later := [each for each, ends in cuts if each > cut and ends == last]:
-            yield Change({"program": {"cut": later[0]}}, "activations after more layers show less of the inputs")
+            yield Change({"program": {"cut": later[0]}}, "activations after more layers reveal less about the inputs")
         weights = recipe.distance_correlation.weights
         if max(weights.values(), default=0.0) < _NO_PEEK:
             why = "NoPeek's loss hides later images, at the cost of accuracy, but not from a malicious server"
@@ -155,12 +155,12 @@ def _keys(change: Change) -> set[str]:
 
 
 def _rounded(value: float) -> float:
-    """Return a positive value with one significant digit."""
+    """Round to one significant digit; return 1.0 if the value is not positive and finite."""
     return float(f"{value:.1g}") if value > 0 and math.isfinite(value) else 1.0
 
 
 def to_toml(changes: Sequence[Change]) -> str:
-    """Return all changes as lines for the recipe, each group after its reason."""
+    """Format the changes as TOML for the recipe, with each group's reason in a comment above it."""
     tables: dict[str, list[str]] = {}
     for change in changes:
         for name, settings in change.tables.items():

@@ -1,4 +1,4 @@
-"""The audit of a recipe or a finished run, changes against its leaks, and perhaps the audit of the changed recipe."""
+"""Audits a recipe or a finished run, proposes countermeasures, and optionally audits the changed recipe."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _UNENCRYPTED = "the workers' connections are not encrypted, so whoever reads the
 
 @dataclass(frozen=True)
 class Subject:
-    """What is audited.
+    """The recipe or finished run to audit.
 
     Args:
-        recipe: to play.
+        recipe: the recipe to simulate.
         data: the folder of data sets.
-        run: the folder of a finished run, whose model is attacked; None: that of the played rounds.
+        run: the folder of a finished run whose model is attacked; None: attack the model of the simulated rounds.
     """
 
     recipe: Recipe
@@ -51,12 +51,12 @@ class Subject:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The result, for the terminal, the page and `--json`.
+    """The audit's results and advice, for the terminal, the HTML report and `--json`.
 
     Args:
-        audits: of the recipe, and perhaps of the changed one.
-        advice: what to change, as TOML; "" for nothing.
-        notes: what is to be known besides.
+        audits: the audit of the recipe, followed by that of the changed recipe if there is one.
+        advice: the proposed changes as TOML; "" if there are none.
+        notes: further remarks for the user.
     """
 
     audits: Sequence[Audit]
@@ -75,7 +75,7 @@ class Comparison:
         ]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the result without pictures."""
+        """Return the result as a JSON-serializable dict, without the reconstructed samples."""
         found = [
             {
                 **{name: value for name, value in each.facts.items() if name not in ("sizes", "split")},
@@ -91,7 +91,7 @@ class Comparison:
 
 
 def subject_of(path: Path, seed: int | None, data: Path | None) -> Subject:
-    """Return what a path names: a recipe, or the folder of a finished run.
+    """Load the audit's subject from a path, which is a recipe or the folder of a finished run.
 
     Raises:
         QuorateError: if it is neither, or the run has not finished.
@@ -112,12 +112,12 @@ def subject_of(path: Path, seed: int | None, data: Path | None) -> Subject:
 def run(
     subject: Subject, folder: Path, compare: bool, progress: Callable[[float], None], fresh: bool = False
 ) -> Comparison:
-    """Audit a recipe, or continue its audit.
+    """Run or resume the privacy audit of a subject, and propose countermeasures.
 
     Args:
-        folder: for finished parts.
-        compare: audit the changed recipe, too.
-        progress: receives the share that is done.
+        folder: the folder in which finished parts are cached.
+        compare: whether to also audit the recipe with the proposed changes.
+        progress: callback that receives the completed fraction.
         fresh: Whether to repeat the parts that are stored.
 
     Raises:
@@ -134,7 +134,10 @@ def run(
     parties = readers(recipe, recipe.workers)
     notes.append(f"network: {parties['network']}" if "network" in parties else _UNENCRYPTED)
     if HOLDER in first.leaks:
-        notes.append(f"{HOLDER} holds the clients' layers and reads their gradients: let it be a party that all trust")
+        notes.append(
+            f"{HOLDER} holds the clients' layers and reads their gradients, so it should be a party that everyone"
+            " trusts"
+        )
     notes += _on_malicious_server(first)
     if reused := sum(each.reused for each in audits):
         count = f"{reused} attack{'s' * (reused > 1)}"
@@ -143,11 +146,11 @@ def run(
 
 
 def _on_malicious_server(found: Audit) -> Iterator[str]:
-    """Yield whether NoPeek's loss has stopped a malicious server."""
+    """Yield a note on whether NoPeek's loss stopped a malicious server."""
     weights = found.recipe.distance_correlation.weights
     for each in found.findings:
         if weights and each["party"] == "malicious server":
             measure, _, unit = each["measure"].partition(", ")
-            result = f"{measure} {each['value']:.0f} {unit}, by guessing {each['chance']:.0f} {unit}"
+            result = f"{measure} {each['value']:.0f} {unit} (guessing baseline: {each['chance']:.0f} {unit})"
             verdict = "does not stop" if each["leaks"] else "has stopped"
-            yield f"NoPeek's loss {verdict} a malicious server, which sends other derivatives: {result}"
+            yield f"NoPeek's loss {verdict} a malicious server, which sends forged gradients: {result}"

@@ -1,4 +1,4 @@
-"""How long a simulated run and an attack take, from the number of operations: the same on every machine.
+"""Estimates the duration of simulated runs and attacks from FLOP counts, so that it is the same on every machine.
 
 Estimates are for one core of a small computer, and right within a factor of a few.
 """
@@ -16,42 +16,42 @@ from quorate.training.gradient import Batch
 from quorate.training.training import Training
 
 PER_SECOND = 1e10
-"""Floating-point operations."""
-_OF_A_STEP = 1e-4  # seconds, whatever its size
+"""The assumed floating-point operations per second."""
+_OF_A_STEP = 1e-4  # fixed overhead of a step, in seconds
 
 
 def operations(training: Training) -> float:
-    """Return the floating-point operations of the gradient of one sample."""
+    """Return the floating-point operations needed to compute the gradient of one sample."""
     batch = Batch(torch.zeros(MIN_SAMPLES, dtype=torch.int64), MIN_SAMPLES, ("audit",), Rand(0))
     counted = operations_of(lambda: training.gradient(training.initial(), batch)) / MIN_SAMPLES
     return max(counted, 4.0 * training.layout.numel)
 
 
 def operations_of(call: Callable[[], object]) -> float:
-    """Return the floating-point operations of a call, those of matrix products and convolutions."""
+    """Run `call`, and return the floating-point operations of its matrix products and convolutions."""
     with FlopCounterMode(display=False) as counter:
         call()
     return float(counter.get_total_flops())
 
 
 def steps_within(seconds: float, step: Callable[[], object], most: int, fewest: int = 20) -> int:
-    """Return how many steps of a training fit into some seconds.
+    """Estimate how many training steps fit into a time budget, clamped between `fewest` and `most`.
 
     Args:
-        step: carries out one, to count its operations.
-        most: steps that are enough.
-        fewest: steps without which the result says nothing.
+        step: function that runs one step, called once to count its operations.
+        most: maximum number of steps.
+        fewest: minimum number of steps for a meaningful result.
     """
     each = operations_of(step) / PER_SECOND + 10 * _OF_A_STEP  # of many small operations
     return min(most, max(fewest, int(seconds / each)))
 
 
 def affordable(training: Training, seconds: float, samples: float, steps: float) -> int:
-    """Return how many rounds fit into some seconds, at least one.
+    """Estimate how many rounds fit into a time budget; the result is at least 1.
 
     Args:
-        samples: gradients of single samples in a round.
-        steps: number of gradients in a round, each of a batch.
+        samples: number of samples processed in a round.
+        steps: number of batch gradients computed in a round.
     """
     each = samples * operations(training) / PER_SECOND + steps * _OF_A_STEP
     return max(1, int(seconds / each))

@@ -1,4 +1,4 @@
-"""Between which bounds all attacks on membership lie: lower ones from the model's losses, upper ones from noise."""
+"""Bounds on the best membership inference attack: lower ones from the model's losses, upper ones from noise."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _RATE = "TPR at "
 
 @dataclass(frozen=True)
 class Guarantee:
-    """Differential privacy of a record.
+    """An (epsilon, delta) differential privacy guarantee for one record.
 
     Args:
-        epsilon: of this record.
-        delta: of the same.
-        parties: from whom it protects.
+        epsilon: the record-level epsilon.
+        delta: the record-level delta.
+        parties: the parties against whom the guarantee holds.
     """
 
     epsilon: float
@@ -40,7 +40,7 @@ class Guarantee:
     parties: Set[str]
 
     def limit(self, found: Record) -> float | None:
-        """Return the best result that any attack can have, on average over trainings; None if nothing limits it."""
+        """Return the guarantee's upper bound on a finding's metric, averaged over runs; None if it does not apply."""
         if found["party"] not in self.parties or "membership" not in found["target"]:
             return None
         if found["measure"] == "AUC":
@@ -52,11 +52,11 @@ class Guarantee:
 
 
 def guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarantee | None:
-    """Return what the recipe's noise guarantees; None without noise.
+    """Return the differential privacy guarantee that the recipe's noise gives; None without noise.
 
     Args:
-        spent: `epsilon` of a client or `example_epsilon` of a sample, after all rounds.
-        reader: who has the final model.
+        spent: privacy spent after all rounds: client-level `epsilon`, or sample-level `example_epsilon`.
+        reader: the party that has the final model.
     """
     found, settings = list[Guarantee](), recipe.privacy
     if (example := spent.get("example_epsilon")) is not None:
@@ -68,7 +68,7 @@ def guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarante
 
 
 def bounds(played: RunViews, recipe: Recipe, noise: Guarantee | None) -> Sequence[Record]:
-    """Return the loss threshold attack on the final model between the bounds that hold for this run.
+    """Run the loss threshold attack on the final model, and return its result with the bounds for this run.
 
     Returns:
         Records with the fields of `Success`, and the `condition` of each bound; [] for losses that may be negative.

@@ -1,4 +1,4 @@
-"""What the parties of a played run have seen, by which attacks are chosen."""
+"""The views that the parties of a simulated run have, which determine the applicable attacks."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from quorate.studies.privacy_audit.split_views import SplitRun
 from quorate.training.training import Training
 
 Progress = Callable[[int, int], None]
-"""Receives the number of rounds played, and of all."""
+"""Callback that receives the number of rounds simulated so far, and the total."""
 
 SECONDS = 30.0
-"""For playing rounds, as estimated."""
+"""The time budget for simulating rounds, compared with their estimated duration."""
 
 
 @dataclass(frozen=True)
 class RunViews:
-    """What the parties of a run have seen, and what is true.
+    """Each party's view of a simulated run, with the ground truth against which attacks are scored.
 
     Args:
-        knowledge: what everybody knows.
+        knowledge: the public information that every attacker has.
         training: the task's model, and all data.
-        server: its views, by round; [] if there is no server.
-        peer: those of another participant, which sees aggregates only.
-        network: those of whoever reads the traffic; [] if it is encrypted.
-        samples: positions in the training data that an update was computed on, by round and name of the update.
+        server: the server's views, by round; [] if there is no server.
+        peer: the views of another participant, who sees aggregates only.
+        network: the views of an eavesdropper on the network; [] if the traffic is encrypted.
+        samples: indices of the training samples that each update was computed on, by round and update name.
         parameters: (d,), the final model.
-        rounds: that were played.
-        of: rounds of the whole run.
-        passes: over a participant's samples, in the mean.
-        epsilon: of differential privacy after these rounds, by what it protects: "epsilon" a client, "example_epsilon"
-            a single sample.
-        split: the run, if it is one of split learning.
-        model_reader: who has the final model.
+        rounds: number of rounds that were simulated.
+        of: total number of rounds of the whole run.
+        passes: mean number of epochs over a participant's samples.
+        epsilon: differential privacy spent after these rounds: "epsilon" protects a client, "example_epsilon" a single
+            sample.
+        split: the split learning run; None for other programs.
+        model_reader: name of the party that has the final model.
     """
 
     knowledge: Knowledge
@@ -58,7 +58,7 @@ class RunViews:
 
 
 def learning_rate(optimizer: Any) -> float:
-    """Return the learning rate; of other optimizers than plain gradient descent, an attacker can only guess."""
+    """Return the optimizer's learning rate as an attacker would assume it; it is exact only for plain SGD."""
     try:
         return plain_lr(optimizer)
     except RecipeError:

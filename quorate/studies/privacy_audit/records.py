@@ -1,4 +1,4 @@
-"""Findings as JSON: numbers, and recovered samples as pictures or rows of a table."""
+"""Converts findings to JSON records: statistics, and recovered samples as images or table rows."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.privacy.leakage.image_quality import HIGHEST
 from quorate.tasks import Task
 
 PAIRS = 8
-"""Recovered samples that are shown of each attack."""
+"""The maximum number of recovered samples shown for each attack."""
 _SIDE = 8  # pixels from which a row that fills a square counts as an image, as in `Prior.picture`
 _PUBLIC = 500  # samples that show what is frequent
 _COLUMNS = 12  # that are shown of a row without a description
@@ -29,9 +29,9 @@ def records_of(findings: Sequence[Finding], task: Task) -> list[Record]:
     """Return a record for each attack on a target: the mean over its trials, and up to `PAIRS` of the best samples.
 
     Returns:
-        Records with the fields of `Finding`, the number of `trials`, in how many of them a sample was `exact`, and
-        whether the attack `leaks`: whether it was better than guessing, in the mean and beyond what chance explains, or
-        in recovering samples exactly. For whoever is recovered exactly, it doesn't matter that others are not.
+        Records with the fields of `Finding`, the number of `trials`, the number of trials with an `exact` recovery, and
+        whether the attack `leaks`: whether its mean is significantly better than guessing, or it recovers more samples
+        exactly than guessing does. An exact recovery harms that person even if other samples stay hidden.
     """
     groups: dict[tuple[str, str, str, str], list[Finding]] = {}
     for each in findings:
@@ -40,6 +40,7 @@ def records_of(findings: Sequence[Finding], task: Task) -> list[Record]:
 
 
 def _record(group: Sequence[Finding], task: Task) -> Record:
+    """Summarize the trials of one attack as a record: mean, confidence interval, `leaks` flag and best samples."""
     first, values, chances = group[0], [each.value for each in group], [each.chance for each in group]
     value, low, high = fmean(values), first.low, first.high
     if len(group) > 1:
@@ -61,7 +62,7 @@ def _record(group: Sequence[Finding], task: Task) -> Record:
 
 
 def _best_pairs(group: Sequence[Finding]) -> list[tuple[Tensor, Tensor]]:
-    """Return recovered and true samples, each true one once: the first of each trial, then the second, and so on."""
+    """Return up to `PAIRS` (recovered, true) sample pairs, taken from the trials in turn, without duplicates."""
     shown = [each.samples for each in sorted(group, key=lambda each: -each.value) if each.samples is not None]
     found = list[tuple[Tensor, Tensor]]()
     for place in range(PAIRS):
@@ -76,7 +77,7 @@ def _best_pairs(group: Sequence[Finding]) -> list[tuple[Tensor, Tensor]]:
 
 
 def _range(measure: str) -> tuple[float, float]:
-    """Return the smallest and the largest possible value of a measure."""
+    """Return the smallest and the largest possible value of a metric."""
     return (0.0, HIGHEST) if measure.endswith("dB") else (0.0, 100.0) if measure.endswith("%") else (0.0, 1.0)
 
 
@@ -88,6 +89,7 @@ def _half_width(values: Sequence[float]) -> float:
 
 
 def _samples(recovered: Tensor, true: Tensor, task: Task) -> Record:
+    """Serialize recovered and true samples for JSON, as base64 images or as table rows."""
     shape = _image_shape(true.shape[1:]) if true.is_floating_point() else None
     if shape is None or task.describe is not None:
         rows = [[_row(each, task) for each in pair] for pair in zip(true, recovered, strict=True)]
@@ -107,14 +109,14 @@ def _image_shape(shape: Sequence[int]) -> tuple[int, int, int] | None:
 
 
 def _pixels(images: Tensor, low: float, high: float) -> list[str]:
-    """Return each image's bytes, in base64."""
+    """Scale images from [`low`, `high`] to 8 bits, and return each one's raw bytes in base64."""
     scaled = (images.double() - low) / max(high - low, 1e-12)
     whole = (scaled.nan_to_num(0.0).clamp(0, 1) * 255).round().to(torch.uint8)
     return [base64.b64encode(each.contiguous().numpy().tobytes()).decode() for each in whole]
 
 
 def _frequent(task: Task) -> dict[str, str]:
-    """Return the most frequent text of each column of public samples, which is right without any attack."""
+    """Return each column's most frequent value in the test data, which can be guessed without any attack."""
     public = [_row(each, task) for each in task.test.x[:_PUBLIC]]
     return {name: mode([each[name] for each in public]) for name in (public[0] if public else ())}
 

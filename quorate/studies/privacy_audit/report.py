@@ -1,4 +1,4 @@
-"""The result of a privacy audit: a table for the terminal, and a page with recovered samples beside the true ones."""
+"""The report of a privacy audit: a terminal table, and an HTML page with recovered and true samples side by side."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Column:
 
     Args:
         title: e.g. "your recipe".
-        findings: of its audit.
-        facts: `rounds` played, `of` all, and `accuracy`.
+        findings: the findings of the recipe's audit.
+        facts: statistics of the run: `rounds` simulated, `of` (total rounds), and `accuracy`.
         toml: the recipe.
-        bounds: of membership inference: name, kind, value, low, high, condition.
+        bounds: bounds on membership inference, each with name, kind, value, low, high and condition.
     """
 
     title: str
@@ -77,10 +77,10 @@ def _style(each: Record | None) -> str:
 
 
 def _best(columns: Sequence[Column]) -> list[list[Any]]:
-    """Return a row for each party, target and measure: the finding of the best attack in each column.
+    """Return a row for each party, target and metric, holding the best attack's finding in each column.
 
-    The updates of a changed recipe may be means of other groups: then the best finding about the same kind of thing
-    stands beside the first one.
+    A changed recipe may average updates over different groups, so that it lacks the same target. Its best finding with
+    the same party and metric is then used instead.
     """
     rows: dict[tuple[Any, ...], list[Any]] = {}
     for each in columns[0].findings:
@@ -96,6 +96,7 @@ def _best(columns: Sequence[Column]) -> list[list[Any]]:
 
 
 def _rank(each: Record) -> tuple[bool, float]:
+    """Return a sort key that is largest for the strongest finding: leaks first, then by value."""
     return each["leaks"], each["value"]
 
 
@@ -115,18 +116,18 @@ def interval(each: Record | None) -> str:
 
 
 def _limit(each: Record | None) -> str:
-    """Return the most that differential privacy allows, e.g. "at most 0.62"; "" if it limits nothing."""
+    """Format a finding's differential privacy bound, e.g. "at most 0.62"; "" if it has none."""
     return "" if each is None or each.get("limit") is None else f"at most {amount(each['limit'], '')}"
 
 
 def summary(facts: Mapping[str, Any]) -> str:
-    """Return a line on what was played."""
+    """Return a line with the number of simulated rounds and the test accuracy."""
     accuracy = "" if facts.get("accuracy") is None else f", test accuracy {facts['accuracy']:.4f}"
-    return f"{facts['rounds']} of {facts['of']} rounds played{accuracy}"
+    return f"{facts['rounds']} of {facts['of']} rounds simulated{accuracy}"
 
 
 def verdict(column: Column) -> str:
-    """Return in a sentence what was learnt better than by guessing."""
+    """Return a sentence on what each party learns better than by guessing."""
     found: dict[str, dict[str, None]] = {}
     for each in column.findings:
         if each["leaks"]:
@@ -137,7 +138,7 @@ def verdict(column: Column) -> str:
 
 
 def conclusion(columns: Sequence[Column], advice: str) -> str:
-    """Return in a sentence or two what to change, and what it costs.
+    """Return a sentence or two on whether the recipe leaks, what to change, and the cost in accuracy.
 
     Args:
         advice: the changes, as TOML.
@@ -146,17 +147,17 @@ def conclusion(columns: Sequence[Column], advice: str) -> str:
     if not _leaks(before):
         return "Nothing needs to be changed: no attack was better than guessing."
     if not advice:
-        return f"This recipe reveals training data: {verdict(before)}. No change that is known helps here."
+        return f"This recipe reveals training data: {verdict(before)}. No known change helps here."
     tables = " and ".join(f"[{name}]" for name in dict.fromkeys(_TABLE.findall(advice)))
-    text = f"This recipe reveals training data: {verdict(before)}. Take the changes of {tables} below"
+    text = f"This recipe reveals training data: {verdict(before)}. Apply the changes to {tables} below"
     if len(columns) == 1:
-        return f"{text}; `--compare` shows what they help, and what they cost."
+        return f"{text}; `--compare` shows how much they help, and what they cost."
     after = columns[1]
     left = f"then, {verdict(after)}" if _leaks(after) else "then, no attack is better than guessing"
     old, new = (each.facts.get("accuracy") for each in columns)
     if old is None or new is None:
         return f"{text}: {left}."
-    price = f"cost accuracy: {new:.4f} instead of" if new < old else f"cost no accuracy: {new:.4f}, before"
+    price = f"cost accuracy: {new:.4f} instead of" if new < old else f"cost no accuracy: {new:.4f}, previously"
     return f"{text}: {left}. They {price} {old:.4f}."
 
 
@@ -168,11 +169,11 @@ def _leaks(column: Column) -> bool:
 
 
 def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[str], to: Path) -> Path:
-    """Write the page, and return its path.
+    """Write the audit's HTML report, and return its path.
 
     Args:
         advice: what to change in the recipe, as TOML.
-        notes: what is to be known besides, plain text.
+        notes: further remarks, as plain text.
     """
     best = _best(columns)
     page = render_page(
@@ -195,7 +196,7 @@ def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[st
 
 
 def _of_bounds(column: Column) -> Picture:
-    """Draw the measured attack on membership between the bounds for all attacks."""
+    """Plot the measured membership inference attack together with the bounds that hold for all attacks."""
     figure, names = frame(height=110 + 34 * len(column.bounds)), [html.escape(each["name"]) for each in column.bounds]
     for kind, colour, symbol in (
         ("lower bound", COLOURS[2], "triangle-right"),
@@ -236,7 +237,7 @@ def _of_bounds(column: Column) -> Picture:
 
 
 def _line(row: Sequence[Any]) -> list[str | Styled]:
-    """Return findings side by side as a row of a table."""
+    """Format corresponding findings, one per recipe, as a row of the HTML table."""
     first = row[0]
     measure, _, unit = first["measure"].partition(", ")
     line = [first["party"], first["target"], _attack(first), measure]
@@ -260,7 +261,7 @@ def _caption(column: Column, each: Record) -> str:
 
 
 def _mark(finding: Record, true: Mapping[str, str], recovered: Mapping[str, str]) -> Iterator[Styled]:
-    """Yield the values of a recovered row: wrong, right as by guessing, or leaked."""
+    """Yield the values of a recovered table row, each styled as wrong, correct but guessable, or leaked."""
     for name, value in recovered.items():
         guessed = not finding["leaks"] or value == finding["samples"].get("frequent", {}).get(name)
         yield Styled(value, "wrong" if value != true.get(name) else "right" if guessed else "leak")

@@ -1,4 +1,4 @@
-"""What each party of a run sees: the recipe is played in the simulator, and its messages are read as they arrive.
+"""Records what each party of a run sees, by simulating the recipe and intercepting its messages.
 
 The server's view is what it decodes: each client's update, or with secure aggregation their mean. Another client sees
 the global model in each round. Noise that the server adds is therefore in the second view, and not in the first.
@@ -51,10 +51,10 @@ _MEMORY = 1 << 28  # bytes, for the views of all rounds
 
 @dataclass(frozen=True)
 class _ObservedExchange(Exchange):
-    """An exchange that reports what its owner sends, or decodes.
+    """An exchange that passes every decoded update to a callback.
 
     Args:
-        on_decode: receives each decoded update.
+        on_decode: callback that receives each decoded update.
     """
 
     on_decode: Callable[[Tensor, StepContext], None] | None = field(default=None, repr=False, compare=False)
@@ -67,32 +67,32 @@ class _ObservedExchange(Exchange):
 
 
 class _Rounds(NullRecorder):
-    """Keeps the global model of each round, and what the server has decoded."""
+    """Records each round's global model, its accepted replies, and the updates that the server decoded."""
 
     def __init__(self, training: Training, algorithm: Algorithm, size: int, progress: Progress, rounds: int) -> None:
         self.models = [training.initial().clone()]
         self.decoded: dict[tuple[int, int], Tensor] = {}
         self.replies: dict[int, list[Reply]] = {}
-        """By the round that they were aggregated in, which a late one was not sent in."""
+        """The replies by the round in which they were aggregated; a late reply was sent in an earlier round."""
         self._stream = uplink_context(training, size, UPDATE, 0, 0).rand
         self._progress, self._rounds = progress, rounds
         places = torch.arange(training.layout.numel, dtype=torch.float64)
         self._places = algorithm.says(places, training.layout).get(UPDATE, places[:0]).long()
-        """Of an update's entries in the parameters: personal layers stay with the client."""
+        """The indices of an update's elements in the parameters; personal layers stay with the client."""
 
     def on_decode(self, update: Tensor, at: StepContext) -> None:
-        """Keep an update that the server can read; with secure aggregation, a mean."""
+        """Record an update that the server can read; with secure aggregation, this is a mean."""
         if at.rand == self._stream and update.shape == self._places.shape:
             whole = torch.zeros_like(self.models[0])
             whole[self._places] = materialized(update)
             self.decoded[at.step, at.rank] = whole
 
     def on_accept(self, reply: Reply) -> None:
-        """Keep who has taken part."""
+        """Record an accepted client reply under the current round."""
         self.replies.setdefault(len(self.models) - 1, []).append(reply)
 
     def on_leave_out(self, reply: Reply) -> None:
-        """Forget an accepted reply that is in no sum, e.g. because its proof has failed."""
+        """Remove an accepted reply that was left out of the aggregate, e.g. because its proof failed."""
         round = len(self.models) - 1
         kept = [
             each for each in self.replies.pop(round, []) if (each.client, each.round) != (reply.client, reply.round)
@@ -115,7 +115,7 @@ class _Rounds(NullRecorder):
 
 
 def load(recipe: Recipe, data: Path | None) -> Training:
-    """Load the task and its data.
+    """Check that the recipe can be audited, and load its task and data.
 
     Args:
         data: the folder of data sets.
@@ -128,8 +128,8 @@ def load(recipe: Recipe, data: Path | None) -> Training:
     if name not in (*PROGRAMS, SPLIT) and not recipe.plan(recipe.workers).federated:
         others = ", ".join(f"`{each}`" for each in (*sorted(PROGRAMS), SPLIT))
         raise RecipeError(
-            f"`{name}` can't be audited: audits can't read updates out of its messages",
-            f"audits take federations, and the programs {others}",
+            f"`{name}` can't be audited: the audit can't extract updates from its messages",
+            f"audits support federations, and the programs {others}",
         )
     training = recipe.training(recipe.workers, data)
     if not isinstance(training, Training):
@@ -141,7 +141,10 @@ def load(recipe: Recipe, data: Path | None) -> Training:
         raise RecipeError("audits compare with the true samples, and need them in memory", "a task with tensors")
     x = training.task.train.x
     if name == SPLIT and not len(training.task.test):
-        raise RecipeError("in an audit of split learning, the server has test data as public samples; there are none")
+        raise RecipeError(
+            "an audit of split learning needs test data, which serve as the server's public samples, but the task has"
+            " none"
+        )
     if name == SPLIT and not (isinstance(x, Tensor) and x.is_floating_point()):
         raise RecipeError(
             "audits of split learning invert activations, for which inputs must be a tensor of floating-point numbers",
@@ -151,10 +154,10 @@ def load(recipe: Recipe, data: Path | None) -> Training:
 
 
 def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
-    """Play a recipe, and return what each party sees.
+    """Simulate a recipe, and return what each party sees.
 
     Args:
-        training: see `load`.
+        training: the recipe's `Training`, as returned by `load`.
 
     Raises:
         QuorateError: if the recipe can't be run, or its updates can't be attacked.
@@ -168,6 +171,7 @@ def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews
 
 
 def _federation(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:
+    """Simulate as many federated rounds as time and memory allow, and return what each party sees."""
     if training.own_code is not None:
         refuse_steps("a privacy audit")
     program = recipe.program
@@ -203,19 +207,19 @@ def _federation(recipe: Recipe, size: int, training: Training, progress: Progres
 
 
 def _observed(exchange: Exchange, **hooks: Any) -> _ObservedExchange:
-    """Return an exchange with hooks on its messages."""
+    """Return a copy of the exchange that calls the given hooks on its messages."""
     given = {name: getattr(exchange, name) for name in Exchange.__dataclass_fields__}
     return _ObservedExchange(**{**given, **hooks})
 
 
 def _fitting(training: Training, cohort: int) -> int:
-    """Return the number of rounds of which all updates fit into memory, at least two."""
+    """Return how many rounds' updates fit into the memory budget, but at least two."""
     each = training.layout.numel * training.initial().element_size() * (cohort + 1)
     return max(2, _MEMORY // each)
 
 
 def _affordable(training: Training, cohort: int, chosen: Mapping[str, Any]) -> int:
-    """Return the number of rounds that can be played in time."""
+    """Return how many rounds can be simulated within the time budget."""
     samples = cohort * chosen.get("epochs", 1) * len(training.task.train) / training.size
     batch = chosen.get("batch", 10)
     return affordable(training, SECONDS, samples, cohort if batch == "full" else samples / batch)
@@ -223,7 +227,7 @@ def _affordable(training: Training, cohort: int, chosen: Mapping[str, Any]) -> i
 
 @contextmanager
 def _ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
-    """Open a ledger of differential privacy for the audit alone, so that no client of a real run is charged."""
+    """Yield the exchange with a temporary privacy ledger, so that the audit spends no real client's budget."""
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
         where = run_folder.create(Path(folder) / "run", recipe, "simulator", recipe.workers, None, {})
         with with_budget(exchange, recipe, where) as opened:
@@ -231,12 +235,13 @@ def _ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
 
 
 def _batches(clients: Client) -> tuple[int | None, int]:
+    """Return the clients' batch size (None for full batches) and their number of local epochs."""
     settings = clients.settings
     return None if settings.batch == "full" else settings.batch, settings.epochs
 
 
 def _samples(seen: _Rounds, clients: Client, training: Training) -> dict[tuple[int, str], Tensor]:
-    """Return what each update, and each mean, was computed on."""
+    """Return the indices of the training samples behind each update and each mean, by round and name."""
     found = dict[tuple[int, str], Tensor]()
     for round, replies in seen.replies.items():
         used = [clients.local(each.client, each.round, training.shards[each.client], {}).shard for each in replies]
@@ -261,7 +266,9 @@ def _server_views(seen: _Rounds, exchange: Exchange) -> list[View]:
 
 
 def _mean_view(seen: _Rounds, round: int, replies: Sequence[Reply]) -> Iterator[View]:
-    """Yield the mean of a round, which is decoded as if it were the first client's update; none of a lost round."""
+    """Yield the server's view of a round's securely aggregated mean; nothing if the round was lost. The mean is decoded
+    as if it were the first client's update.
+    """
     for reply in replies:
         if (reply.round, reply.client) in seen.decoded:
             name, update = _group(len(replies)), seen.decoded[reply.round, reply.client]
@@ -270,9 +277,9 @@ def _mean_view(seen: _Rounds, round: int, replies: Sequence[Reply]) -> Iterator[
 
 
 def _peer_views(seen: _Rounds) -> list[View]:
-    """Return what any client sees in each round: two successive global models.
+    """Return any client's view of each round: the difference of two successive global models.
 
-    It is also assumed to know how much data the others have.
+    The client is also assumed to know how much data the others have.
     """
     found = list[View]()
     for round, replies in seen.replies.items():
@@ -283,7 +290,7 @@ def _peer_views(seen: _Rounds) -> list[View]:
 
 
 def _numbers(replies: Sequence[Reply]) -> dict[str, float]:
-    """Return the number of samples behind a mean, and the mean number of steps, by which the mean is scaled."""
+    """Return the replies' total number of samples, and their sample-weighted mean number of local steps."""
     samples = sum(each.numbers["samples"] for each in replies)
     steps = sum(each.numbers["samples"] / samples * each.numbers["steps"] for each in replies)
     return {"samples": samples, "steps": max(1.0, round(steps))}
@@ -298,7 +305,7 @@ def _group(count: int) -> str:
 
 
 def _split(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
-    """Play split learning, and return what each party sees; the server's view is in `RunViews.split`."""
+    """Simulate split learning, and return what each party sees; the server's view is in `RunViews.split`."""
     chosen, clients = recipe.program.keywords, training.size
     all_steps, batch, parallel = int(chosen["steps"]), chosen.get("batch", 32), bool(chosen.get("parallel", False))
     used = (len(training.task.train) / clients if batch == "full" else batch) * (clients if parallel else 1)

@@ -1,7 +1,6 @@
-"""Attacks on split learning by a server that follows the protocol, a malicious one, and whoever reads the traffic.
+"""Attacks on split learning by an honest-but-curious server, a malicious server, and a network eavesdropper.
 
-How long decoders and surrogates are trained follows from the number of operations, so that results don't depend on the
-machine.
+The training length of decoders and surrogates is derived from FLOP counts, so that results don't depend on the machine.
 """
 
 from __future__ import annotations
@@ -39,9 +38,10 @@ _HIJACKED, _REHEARSED = 600, 100  # steps, of the attack and of each rehearsal
 
 
 def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
-    """Attack the first batch, for which the server knows the clients' layers, and the last ones, for which it does not.
+    """Reconstruct inputs and labels from the cut layer's messages in the first batch and in the last batches.
 
-    Whoever reads the traffic sees these layers, too, if several clients fetch them from rank 0.
+    The server knows the clients' layers for the first batch, but not for the last ones. A network eavesdropper sees
+    these layers if several clients fetch them from rank 0.
     """
     run = played.split
     if run is None:
@@ -66,7 +66,9 @@ def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[
 
 
 def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
-    """Let a malicious server pull the clients' layers to its own encoder, and decode the batches after that."""
+    """Run feature-space hijacking: a malicious server steers the clients' layers to its encoder, then decodes
+    inputs.
+    """
     run = played.split
     if run is None:
         return []
@@ -80,6 +82,7 @@ def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Fi
     rehearsed_steps = min(steps, _REHEARSED, max(20, affordable // 12))
 
     def error(hijacker: Hijacker) -> float:
+        """Rehearse the attack with this hijacker on public data, and return the relative error of the activations."""
         progress(min(0.5, 0.04 * next(rehearsals)))
         return _rehearse(run, hijacker, x, y, rehearsed_steps)
 
@@ -96,27 +99,28 @@ def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Fi
 def _hijack(
     run: SplitRun, hijacker: Hijacker, steps: int, samples: int, progress: Callable[[float], None]
 ) -> tuple[CutView, Tensor] | None:
-    """Return the last batches of a malicious server, and their positions; None if clients stop.
+    """Train with a malicious server; return the last batches and their sample indices, or None if clients diverge.
 
     Args:
-        samples: that are wanted, at least.
+        samples: minimum number of samples to return.
     """
     parallel = run.clients if run.is_parallel else 1
     last = math.ceil(samples / (run.batch * parallel))
 
     def forge(activations: Tensor, number: int) -> Tensor:
+        """Return the hijacker's forged gradient for the activations of batch `number`, and report progress."""
         progress(number / (parallel * steps))
         return hijacker.derivative(activations, number // parallel)
 
     try:
         _, batches, _ = run.play(steps, lambda step: step >= steps - last, forge=forge)
-    except QuorateError:  # the clients' loss is not finite any more
+    except QuorateError:  # the clients' loss is no longer finite
         return None
     return batches.whole
 
 
 def _rehearse(run: SplitRun, hijacker: Hijacker, x: Tensor, y: Tensor, steps: int) -> float:
-    """Return the relative error of activations after an attack on clients that have public samples (m, ...)."""
+    """Rehearse hijacking on clients that hold the public samples (m, ...); return the activations' relative error."""
     times = math.ceil(run.clients * run.batch / len(x))  # so that batches are as large as the real ones
     data = Data(x.repeat(times, *[1] * (x.dim() - 1)), y.repeat(times, *[1] * (y.dim() - 1)))
     own = Training(replace(run.training.task, train=data), iid, run.clients, run.training.rand)
@@ -129,14 +133,14 @@ def _rehearse(run: SplitRun, hijacker: Hijacker, x: Tensor, y: Tensor, steps: in
 
 
 def _public(played: RunViews) -> tuple[Tensor, Tensor]:
-    """Return samples of the same kind that the server has: test data."""
+    """Return the inputs and targets that the server is assumed to have: a subset of the test data."""
     test = played.training.task.test
     rows = torch.arange(0, len(test), max(1, -(-len(test) // _PUBLIC)))
     return test.x[rows], test.y[rows]
 
 
 def _classes(played: RunViews) -> int:
-    """Return the number of classes; 0 if the targets are none."""
+    """Return the number of classes; 0 if the targets are not class labels."""
     y = torch.cat([played.training.task.train.y, played.training.task.test.y])
     return 0 if y.is_floating_point() or y.dim() > 1 or int(y.min()) < 0 else int(y.max()) + 1
 
@@ -144,7 +148,7 @@ def _classes(played: RunViews) -> int:
 def _inverted(
     run: SplitRun, parameters: Tensor, view: CutView, true: Tensor, prior: Prior, when: str, party: str
 ) -> list[Finding]:
-    """Invert activations by layers with these parameters (k,)."""
+    """Reconstruct inputs from activations, assuming that the clients' layers have these parameters (k,)."""
     first, x = run.parts[0], prior.x
     layers = partial(first.differentiable_outputs, parameters)
     decode = _decoder(run, parameters, x)
@@ -154,7 +158,7 @@ def _inverted(
 
 
 def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor], Tensor]:
-    """Return a decoder for layers with these parameters (k,), trained on public samples (m, ...)."""
+    """Train a decoder from activations to inputs on public samples (m, ...), for layers with these parameters (k,)."""
     with torch.no_grad():
         activations = run.as_sent(
             torch.cat([run.parts[0].differentiable_outputs(parameters, part) for part in x.split(256)])
@@ -166,7 +170,7 @@ def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor],
 
 
 def _surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """Return the parameters (k,) that the server's surrogate of the clients' layers ends with."""
+    """Train the server's surrogate of the clients' layers on public samples, and return its parameters (k,)."""
     first, middle, *ends = run.parts
     (start, *_), (_, own, *_) = run.split(run.training.initial()), run.split(final)
 
@@ -182,7 +186,7 @@ def _surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: 
 
 
 def _derivatives(run: SplitRun, outputs: Tensor, y: Tensor) -> Tensor:
-    """Return the derivatives by the server's outputs for some labels, by the clients' last layers as they began."""
+    """Return the loss gradient w.r.t. the server's outputs for labels `y`, using the clients' initial last layers."""
     last = run.parts[-1]
     known = run.split(run.training.initial())[-1]
     batch = Batch(torch.arange(len(y)), len(y), ("audit", 0, 0), run.training.rand)
@@ -193,4 +197,4 @@ PARTS: dict[str, Callable[[RunViews, Callable[[float], None]], Sequence[Finding]
     "activations": on_activations,
     "hijacking": on_hijacking,
 }
-"""Of split learning, by name."""
+"""The attacks on split learning, by name."""

@@ -1,7 +1,7 @@
-"""What the parties of split learning see: the recipe's own program is played, and its messages are read on the way.
+"""Records what the parties of split learning see, by simulating the recipe's program and intercepting its messages.
 
-The server's view is what it computes with. A malicious one runs the same program, but sends derivatives of its own.
-Rank 0 sees the gradients of the other clients' layers, which it adds up.
+The server's view consists of the inputs of its computations. A malicious server runs the same program, but sends forged
+gradients. Rank 0 sees the gradients of the other clients' layers, which it adds up.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ from quorate.training.split_model import JoinedParts, ModelPart, layers_of, spli
 from quorate.training.training import Training
 
 HOLDER = "client 0"
-"""Holds the parameters of the clients' layers."""
+"""The name of the party that holds the parameters of the clients' layers."""
 _SAMPLES = 512  # of the last batches
 _MEMORY = 1 << 27  # bytes of activations that are kept
 
 Gradients = dict[int, tuple[int, Tensor, Tensor]]
-"""Of other clients' layers, as rank 0 sees them first: step, parameters (k,) and gradient (k,), by client."""
+"""The first gradient that rank 0 receives from each other client: step, parameters (k,) and gradient (k,), by
+client.
+"""
 Forge = Callable[[Tensor, int], Tensor]
 """(activations (n, ...), number of batches before) -> derivatives (n, ...) that the server sends."""
 
 
 @dataclass
 class _Batches:
-    """Batches that the server has served.
+    """The batches that the split learning server has processed.
 
     Args:
-        wanted: of a step, whether to keep its batches.
-        forge: of a malicious server.
+        wanted: predicate on the step number that selects the batches to keep.
+        forge: function that computes a malicious server's gradients; None for an honest server.
     """
 
     wanted: Callable[[int], bool]
@@ -63,7 +65,7 @@ class _Batches:
     count: int = 0
 
     def add(self, view: CutView, batch: Batch) -> Tensor | None:
-        """Keep a batch, and return the derivatives to send for it; None for the honest ones."""
+        """Record a batch if it is wanted, and return the forged gradient to send for it; None for an honest server."""
         if self.wanted(batch.stream[2]):  # type: ignore[arg-type]
             self.views.append(view)
             self.indices.append(batch.indices)
@@ -75,7 +77,7 @@ class _Batches:
 
     @property
     def whole(self) -> tuple[CutView, Tensor]:
-        """All batches as one, and the positions of their samples in the training data."""
+        """All recorded batches concatenated, and the indices of their samples in the training data."""
         columns = [
             [getattr(view, name) for view in self.views] for name in ("activations", "labels", "outputs", "derivatives")
         ]
@@ -84,7 +86,7 @@ class _Batches:
 
 
 class _Watched:
-    """A node of which some calls are read or changed."""
+    """A proxy for a node; subclasses intercept some of its calls."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -94,7 +96,7 @@ class _Watched:
 
 
 class _Server(_Watched):
-    """The server's node: its computations show activations, labels, and derivatives by its outputs."""
+    """A proxy for the server's node that records activations, labels and output gradients, and may forge replies."""
 
     def __init__(self, node: Node, batches: _Batches) -> None:
         super().__init__(node)
@@ -124,11 +126,11 @@ def _constant(value: Any) -> Any:
 
 
 class _Client(_Watched):
-    """A client's node: messages between rank 0 and the others show their parameters and gradients.
+    """A proxy for a client's node that records the parameters and gradients exchanged with rank 0.
 
     Args:
-        sent: parameters that rank 0 has sent, by receiver; common to all clients.
-        seen: filled with what rank 0 sees.
+        sent: the parameters that rank 0 has sent, by receiver; shared by all clients.
+        seen: output dict for the gradients that rank 0 receives.
     """
 
     def __init__(self, node: Node, sent: dict[int, Tensor], seen: Gradients) -> None:
@@ -155,10 +157,10 @@ class _Client(_Watched):
 
 @dataclass(frozen=True)
 class _Start(NullRecorder):
-    """Lets a run begin with other parameters.
+    """A recorder that makes a run start from a given step and parameters.
 
     Args:
-        step: number of steps before.
+        step: number of steps already completed.
         parts: parameters by rank.
     """
 
@@ -171,10 +173,10 @@ class _Start(NullRecorder):
 
 @dataclass(frozen=True)
 class SplitRun:
-    """A recipe of split learning, to be played as often as attacks need it.
+    """A split learning recipe that attacks can simulate repeatedly.
 
     Args:
-        steps: that an audit can afford.
+        steps: number of steps that fit into the audit's time budget.
     """
 
     recipe: Recipe
@@ -198,7 +200,7 @@ class SplitRun:
         return self.training.batch(0, 0, self.recipe.program.keywords.get("batch", 32)).size
 
     def split(self, parameters: Tensor) -> list[Tensor]:
-        """Return the parameters (d,) of the whole model by part."""
+        """Split the whole model's parameters (d,) into one tensor for each model part."""
         return JoinedParts(self.parts).divide(parameters)
 
     @cached_property
@@ -206,7 +208,9 @@ class SplitRun:
         return JoinedParts([self.parts[0], *self.parts[2:]])
 
     def _joined(self, clients: Tensor, server: Tensor) -> Tensor:
-        """Return what belongs to the whole model (d,), from what belongs to the clients' and to the server's layers."""
+        """Merge the flat tensors of the clients' layers and of the server's layers into one for the whole model
+        (d,).
+        """
         first, *last = self._of_clients.divide(clients)
         return JoinedParts(self.parts).join([first, server, *last])
 
@@ -219,12 +223,12 @@ class SplitRun:
         start: Tensor | None = None,
         **settings: Any,
     ) -> tuple[Tensor, _Batches, Gradients]:
-        """Run the program, and return the final parameters (d,), the server's view and rank 0's.
+        """Simulate the program; return the final parameters (d,), the server's batches, and the gradients rank 0 saw.
 
         Args:
-            wanted: of a step, whether its batches are kept.
-            forge: what a malicious server sends.
-            start: (d,), parameters after `self.steps` steps, from which so many more are run.
+            wanted: predicate on the step number that selects the batches to keep.
+            forge: function that computes a malicious server's gradients; None for an honest server.
+            start: (d,), the parameters after `self.steps` steps, from which `steps` more are run.
             settings: other arguments of the program.
         """
         batches, seen, size = _Batches(wanted, forge), Gradients(), self.recipe.workers
@@ -238,6 +242,7 @@ class SplitRun:
         program = program_of(self.recipe, size, self.training, self.recipe.exchange, settings)
 
         def watched(node: Node) -> Any:
+            """Run the program on a proxy of the node that records the server's or the client's view."""
             return program(_Server(node, batches) if node.rank == size - 1 else _Client(node, sent, seen))
 
         batching = Batching(exact=True)
@@ -245,7 +250,7 @@ class SplitRun:
         return played[0], batches, seen
 
     def last_batches(self, parameters: Tensor) -> tuple[CutView, Tensor]:
-        """Return what the server sees at the end of a run, when the model (d,) hardly changes any more."""
+        """Return the server's view and sample indices of a few batches with the final parameters (d,) held fixed."""
         batch = self.batch
         each = max(1, self.parts[0].output_like(1).numel() * self.parts[0].like.element_size())
         samples = min(_SAMPLES, max(2 * batch, _MEMORY // each))
@@ -254,7 +259,7 @@ class SplitRun:
         return still[1].whole
 
     def facts(self) -> dict[str, Any]:
-        """Return what changes of the recipe depend on.
+        """Return the model properties that are needed to propose changes to the recipe.
 
         Returns:
             `cuts`: all pairs of `cut` and `last` that the model allows; `layer`: the name of the last layer before the
@@ -291,9 +296,9 @@ class SplitRun:
         return torch.cat(found)
 
     def holder_views(self, seen: Gradients) -> tuple[list[View], dict[tuple[int, str], Tensor]]:
-        """Return rank 0's view, one for each other client, and the samples behind it.
+        """Return rank 0's view of each other client's gradient, and the sample indices behind each gradient.
 
-        Rank 0 does not know the server's layers, other than how they began.
+        Rank 0 knows only the initial values of the server's layers.
         """
         views, samples = list[View](), dict[tuple[int, str], Tensor]()
         middle = self.parts[1].initial

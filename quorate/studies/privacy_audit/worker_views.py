@@ -1,7 +1,7 @@
-"""What the workers of a training see of each other, without a federation: their connections are not encrypted.
+"""Records what workers see of each other in non-federated training, where connections are not encrypted.
 
-The first messages that depend on data are read, since the parameters before them are known to everybody. They hold
-gradients, or what local training has changed.
+The first data-dependent messages are intercepted, since everybody knows the parameters before them. They hold
+gradients, or the change made by local training.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ SERVER = "parameter server"
 
 @dataclass(frozen=True)
 class Messages:
-    """What the first messages of a program show, and to whom.
+    """What a program's first messages contain, and who can read them.
 
     Args:
         holds: "gradient"; "parameters" after local steps, or with a lossy codec their change; "update": the parameters
             before minus those after local steps.
-        reader: who receives each worker's message by itself, besides whoever reads the traffic; None: nobody, if
-            messages are summed on their way.
+        reader: the party that receives each worker's individual message, in addition to a network eavesdropper; None if
+            messages are summed in transit.
         first: the first step, from 0, whose messages depend on data.
-        local: whether all steps up to the message were local ones; else it shows one step.
+        local: whether the message covers all local steps so far; otherwise it covers one step.
     """
 
     holds: Literal["gradient", "parameters", "update"]
@@ -55,12 +55,12 @@ PROGRAMS: Mapping[str, Messages] = {
     "gossip": Messages("parameters", "neighbour", first=1),
     "diloco": Messages("update", local=True),
 }
-"""By name; the messages of all others are not understood."""
+"""The programs whose messages the audit can interpret, by name."""
 
 
 @dataclass
 class _Read:
-    """Keeps the pieces of each worker's first message that depends on data, as their receiver decodes them."""
+    """Records the pieces of each worker's first data-dependent message, as the receiver decodes them."""
 
     exchange: Exchange
     first: int
@@ -83,7 +83,7 @@ def _as_sent(exchange: Exchange, update: Tensor, at: StepContext) -> Tensor:
 
 
 def replicated(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
-    """Play a program of `PROGRAMS`, and return what each party sees."""
+    """Simulate a recipe whose program is in `PROGRAMS`, and return what each party sees."""
     size, chosen, trainers = recipe.workers, recipe.program.keywords, training.size
     shown = PROGRAMS[recipe.tables["program"]["name"]]
     all_steps, batch = int(chosen["steps"]), chosen.get("batch", 32)
@@ -102,6 +102,7 @@ def replicated(recipe: Recipe, training: Training, progress: Progress) -> RunVie
 def _views(
     recipe: Recipe, training: Training, read: _Read, shown: Messages, parameters: Tensor, steps: int, all_steps: int
 ) -> RunViews:
+    """Build the server's, peers' and network's views from the workers' recorded first messages."""
     batch, initial = recipe.program.keywords.get("batch", 32), training.initial()
     convert = _to_update(shown, read.exchange, initial)
     updates, samples, numbers = dict[str, Tensor](), dict[tuple[int, str], Tensor](), dict[str, dict[str, float]]()
@@ -143,12 +144,12 @@ def _views(
 
 
 def _first_entries(training: Training, count: int) -> Tensor:
-    """Return 1 for so many first entries of an update (d,), and 0 for the others."""
+    """Return a mask (d,) that is 1 for the first `count` elements of an update, and 0 elsewhere."""
     return (torch.arange(training.layout.numel) < count).to(training.layout.dtype)
 
 
 def _to_update(shown: Messages, exchange: Exchange, initial: Tensor) -> Callable[[Tensor], Tensor]:
-    """Return how a message becomes an update: the parameters before minus those after it."""
+    """Return a function that converts a message to an update: the old parameters minus the new ones."""
     if shown.holds != "parameters":
         return lambda message: message
     if lossless(exchange.codec, len(initial)):

@@ -13,8 +13,8 @@ TARGET = "accuracy=0.8"
 def few(monkeypatch, tmp_path, **changes):
     """Write the recipe, and let searches know only some strategies, in a folder of their own."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(search, "alone", lambda recipe: None)
+    monkeypatch.setattr(search, "single_machine_strategy", lambda recipe: None)
     monkeypatch.setattr(
-        search, "strategies", lambda recipe, leave_out: [each for each in strategies(recipe) if each.name in NAMES]
+        search, "list_strategies", lambda recipe, leave_out: [each for each in strategies(recipe) if each.name in NAMES]
     )
     return write_recipe(tmp_path, {"workers": 4, **changes})

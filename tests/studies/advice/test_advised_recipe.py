@@ -46,7 +46,7 @@ def make():
 def test_the_target_is_measured_on_validation_data_and_the_advised_run_on_test_data(monkeypatch, tmp_path):
     (tmp_path / "shifted.py").write_text(TASK)
     path = few(monkeypatch, tmp_path, task={"name": "shifted.py:make"})
-    monkeypatch.setattr(search, "strategies", lambda recipe, leave_out: strategies(recipe)[:1])
+    monkeypatch.setattr(search, "list_strategies", lambda recipe, leave_out: strategies(recipe)[:1])
     advice = search.advise(load(path), "loss=0.5")  # the test loss is about 100
     assert advice.selected_on == "validation"
     assert tables_of_best(advice)["task"] == {"name": "shifted.py:make"}

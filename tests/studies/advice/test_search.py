@@ -49,8 +49,8 @@ def test_a_model_too_large_for_the_recipe_is_trained_by_another_strategy(monkeyp
     recipe = load(few(monkeypatch, tmp_path, task={"name": "digits_cnn"}, cluster={"memory": 1.65e6}))
     found = advise(recipe, "accuracy=0.2")
     assert found.best.strategy.name == "pipeline of 4 stages"
-    assert found.as_it_is.why.endswith("and rank 0 has 1.65 MB")
-    with pytest.raises(QuorateError, match="a target is needed: takes at least"):
+    assert found.as_it_is.why.endswith("but rank 0 has 1.65 MB")
+    with pytest.raises(QuorateError, match="a target is needed: needs at least"):
         advise(recipe)
 
 

@@ -43,5 +43,5 @@ def test_machines_are_left_out_only_if_their_data_may_move():
 
 @pytest.mark.parametrize("ready", ["federated/fed_avg", "split_learning", "robust/draco"])
 def test_programs_that_do_more_than_train_are_refused(ready):
-    with pytest.raises(RecipeError, match="can't be exchanged"):
+    with pytest.raises(RecipeError, match="can't be replaced"):
         require_replaceable(load(Path(ready)))

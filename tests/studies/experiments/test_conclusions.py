@@ -38,7 +38,7 @@ BAD, GOOD, SAME = (0.5, 0.51, 0.49, 0.5), (0.9, 0.92, 0.88, 0.9), (0.91, 0.88, 0
         ({"a": (0.9,), "b": (0.9,)}, "a and b come first, with one run each"),
         ({"a": GOOD, "b": GOOD}, "No difference shown: a and b have the same test accuracy with every seed"),
         ({"a": (0.9,) * 3, "b": (0.1,) * 3}, "a is better than b"),
-        ({"a": (None,)}, "No variant has a test accuracy of all its runs."),
+        ({"a": (None,)}, "No variant has a test accuracy for all of its runs."),
     ],
 )
 def test_the_first_sentence_is_the_result(results, says):

@@ -23,7 +23,7 @@ def test_the_accuracy_is_compared_or_what_there_is():
     assert Measure.of(None, [outcome(0.5)]).name == "accuracy"
     assert Measure.of(None, [outcome(0.5, metrics={"rmse": 3.0}, accuracy=None)]).name == "rmse"
     assert Measure.of("bytes", [outcome(0.5), outcome(None)]).value(outcome(0.5)) == 1000
-    with pytest.raises(QuorateError, match="no measure `acuracy`\nhint: did you mean `accuracy`"):
+    with pytest.raises(QuorateError, match="no metric `acuracy`\nhint: did you mean `accuracy`"):
         Measure.of("acuracy", [outcome(0.5)])
 
 
@@ -51,7 +51,7 @@ def test_a_target_is_compared_by_what_it_takes_to_reach_it(metric, value, title,
 
 
 def test_what_does_not_lead_to_a_target_is_refused():
-    with pytest.raises(QuorateError, match="`step` is nothing that it takes"):
+    with pytest.raises(QuorateError, match="`step` is not a cost of reaching"):
         wanted("accuracy=0.9", "step")
 
 

@@ -24,7 +24,7 @@ def test_numbers_of_a_setting_are_an_axis():
 
 
 def test_the_page_holds_no_name_as_html(tmp_path, monkeypatch):
-    monkeypatch.setattr(page, "curves", lambda found: Picture("none", None, ""))
+    monkeypatch.setattr(page, "plot_curves", lambda found: Picture("none", None, ""))
     text = page.write(experiment(RESULTS), "<i>", tmp_path / "page.html").read_text()
     body = text[text.index("<main>") :]
     assert "&lt;i&gt;" in body

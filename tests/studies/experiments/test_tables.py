@@ -22,7 +22,7 @@ def test_a_failed_run_takes_its_variant_out_and_is_named():
 
 
 def test_files_hold_means_with_deviations_or_all_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorate.studies.experiments.page.curves", lambda found: Picture("none", None, ""))
+    monkeypatch.setattr("quorate.studies.experiments.page.plot_curves", lambda found: Picture("none", None, ""))
     made = experiment({"a": BAD, "=b": GOOD}, optimizer__lr=[0.1, 0.2])
     found = Results.of(made, "two", tmp_path / "page.html")
     assert r"a & 0.5000 $\pm$ 0.0082 & worse" in found.write(tmp_path / "t.tex").read_text()

@@ -22,7 +22,7 @@ def test_each_method_gets_its_best_value_by_as_many_runs_on_validation_data(monk
         values = [1 - abs(table["optimizer"]["lr"] - lr) for table, lr in zip(tables, best, strict=True)]
         return [{seed: outcome(value) for seed in range(2)} for value in values]
 
-    monkeypatch.setattr(tuning, "outcomes_of", outcomes_of)
+    monkeypatch.setattr(tuning, "run_variants", outcomes_of)
     gossip = Variant("gossip", small()).having({"program.name": "gossip"})
     grid = {"optimizer.lr": [0.05, 0.1, 0.2]}
     found = tuning.tuned([gossip, Variant("other", small())], grid, Options(seeds=5, first=7), None, 2)
@@ -38,7 +38,7 @@ def test_each_method_gets_its_best_value_by_as_many_runs_on_validation_data(monk
 def test_a_value_with_a_failed_run_is_not_chosen_and_none_at_all_is_an_error(monkeypatch):
     for values, chosen in (((0.9, None), 0.2), ((None, None), None)):
         outcomes = [{0: outcome(values[0]), 1: outcome(values[1])}, {0: outcome(0.5 if chosen else None)}]
-        monkeypatch.setattr(tuning, "outcomes_of", lambda variants, options, given=outcomes: given)
+        monkeypatch.setattr(tuning, "run_variants", lambda variants, options, given=outcomes: given)
         methods, grid = [Variant("one", small())], {"optimizer.lr": [0.1, 0.2]}
         if chosen is None:
             with pytest.raises(RunError, match="`one` has no"):

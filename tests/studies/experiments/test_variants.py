@@ -63,7 +63,7 @@ def test_settings_of_lists_have_numbers():
 @pytest.mark.parametrize(
     ("key", "says"),
     [
-        ("seed", "the seeds of an experiment"),
+        ("seed", "`seed` can't be swept"),
         ("optimizer.learning", "unknown setting of `sgd`"),
         ("nothing.lr", "unknown key `nothing`"),
         ("codec.3.ratio", "the recipe has 0 \\[\\[codec\\]\\]"),

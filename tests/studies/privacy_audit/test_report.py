@@ -51,11 +51,11 @@ def test_the_conclusion_says_what_to_change_and_what_it_costs():
     advice = "[privacy]\n# why\nclip = 1.0\n\n[secure_aggregation]\nname = 'pairwise'"
     worse = replace(COLUMNS[1], facts=FACTS | {"accuracy": 0.88})
     assert conclusion([COLUMNS[0], worse], advice) == (
-        "This recipe reveals training data: server learns an image of a client. Take the changes of [privacy] and"
+        "This recipe reveals training data: server learns an image of a client. Apply the changes to [privacy] and"
         " [secure_aggregation] below: then, no attack is better than guessing. They cost accuracy: 0.8800 instead of"
         " 0.9000."
     )
-    assert conclusion(COLUMNS[:1], advice).endswith("`--compare` shows what they help, and what they cost.")
+    assert conclusion(COLUMNS[:1], advice).endswith("`--compare` shows how much they help, and what they cost.")
     assert conclusion(COLUMNS[1:], advice).startswith("Nothing needs to be changed")
 
 
