@@ -129,7 +129,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                 self._validation.enter_context(self.loop.averaged())
 
     def on_validation_end(self) -> None:
-        """Give the model this worker's own parameters again."""
+        """Restore this worker's own parameters in the model."""
         validation, self._validation = self._validation, None
         if validation is not None:
             with _without_inference_mode():
@@ -200,7 +200,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
 
 
 def _average_copies(loop: DistributedLoop, trainer: Trainer) -> None:
-    """Average the copies of the model that Lightning's weight averaging validates and saves instead of the model.
+    """Average, across workers, the model copies that Lightning's weight averaging callbacks keep.
 
     They are linear in the workers' models, so they can keep the average: their later mean is the same up to rounding.
     """

@@ -79,7 +79,9 @@ def lightning_task(
     datamodule = train if hasattr(train, "train_dataloader") else None
     if train is None or datamodule is not None:
         if validation is not None:
-            raise RecipeError("`validation` goes with a DataLoader as `train`", "return it from `val_dataloader`")
+            raise RecipeError(
+                "`validation` can only be given if `train` is a DataLoader", "return it from `val_dataloader`"
+            )
         with all_seeded(0):  # a random split is the same in all processes
             source = datamodule or (copy.deepcopy(model) if isinstance(model, nn.Module) else model())
             train, validation = _read_loaders(source)
@@ -94,7 +96,7 @@ def lightning_task(
 
 
 def _build_model(build: Callable[[], nn.Module]) -> nn.Module:
-    """Return a new module with its layers, which it may create in `setup` or `configure_model`."""
+    """Build a LightningModule, calling `setup` and `configure_model` if it has no parameters yet."""
     built: Any = build()
     _find_package(built)  # refuses other modules
     if next(built.parameters(), None) is None:
@@ -104,7 +106,7 @@ def _build_model(build: Callable[[], nn.Module]) -> nn.Module:
 
 
 def _read_loaders(source: Any) -> tuple[Any, Any]:
-    """Return the loaders of a DataModule or LightningModule; None for validation data that it does not have."""
+    """Return the training and validation loaders of a DataModule or LightningModule; the latter may be None."""
     is_overridden = import_module(f"{_find_package(source).__name__}.utilities.model_helpers").is_overridden
     if not is_overridden("train_dataloader", source):
         raise RecipeError(
@@ -124,13 +126,13 @@ def _find_package(instance: Any) -> Any:
             if kind.__module__.startswith(f"{name}.core."):
                 return import_module(name)
     raise RecipeError(
-        f"`{type(instance).__name__}` is no class of Lightning", "for a plain module, use `quorate.own_training`"
+        f"`{type(instance).__name__}` is not a Lightning class", "for a plain module, use `quorate.own_training`"
     )
 
 
 @dataclass
 class _Rounds:
-    """The functions that train and evaluate; each call has its own Trainer, callbacks and DataModule."""
+    """Trains and evaluates a client's LightningModule; each call gets a new Trainer, callbacks and DataModule."""
 
     datamodule: Any
     options: Mapping[str, Any]
@@ -143,12 +145,14 @@ class _Rounds:
         received = _copy_weights(model)
 
         def prepare_fit(trainer: Any, module: Any) -> None:
+            """Restore the received weights, and disable validation unless a scheduler or callback monitors a metric."""
             _restore_weights(module, received)
             users = (*trainer.lr_scheduler_configs, *trainer.callbacks)
             if not any(getattr(each, "monitor", None) for each in users) and "limit_val_batches" not in self.options:
                 trainer.limit_val_batches = 0
 
         def load_state(trainer: Any, module: Any) -> None:
+            """Restore the optimizer and scheduler states saved in the client's previous round."""
             for part, saved in zip(_list_optimizers(trainer), state.get("optimizers", ()), strict=False):
                 part.load_state_dict(saved)
 
@@ -169,7 +173,7 @@ class _Rounds:
         return sum(losses) / len(losses) if losses else None
 
     def evaluate(self, model: Any, data: Any) -> dict[str, float]:
-        """Return what the model's `validation_step` logs."""
+        """Validate the model, and return the metrics that its `validation_step` logs, without the `val_` prefix."""
         received = _copy_weights(model)
         hooks = {"on_validation_start": lambda _, module: _restore_weights(module, received)}
         with self._open_trainer(model, hooks) as trainer:
@@ -181,7 +185,7 @@ class _Rounds:
         return {short[name] if names.count(short[name]) == 1 else name: value for name, value in logged.items()}
 
     def _serve(self, model: Any, train: Any, validation: Any) -> Any:
-        """Return a DataModule with a client's loaders, and the hooks of the user's own, whose data are set up."""
+        """Return a DataModule that serves a client's loaders, keeping the user's hooks but skipping data setup."""
         served = _find_package(model).LightningDataModule() if self.datamodule is None else copy.copy(self.datamodule)
         served.prepare_data = served.setup = served.teardown = lambda *_, **__: None
         served.train_dataloader = lambda: train
@@ -190,6 +194,7 @@ class _Rounds:
 
     @contextmanager
     def _open_trainer(self, model: Any, hooks: Mapping[str, Any]) -> Iterator[Any]:
+        """Yield a new, quiet, single-process Trainer that calls `hooks`, and leaves signal handling to Quorate."""
         lightning = _find_package(model)
         epochs = {} if "max_steps" in self.options else {"max_epochs": 1}
         options: dict[str, Any] = _DEFAULTS | epochs | copy.deepcopy(dict(self.options))
@@ -212,7 +217,7 @@ class _Rounds:
 
     @contextmanager
     def _quietly(self) -> Iterator[None]:
-        """Hide Lightning's information and its advice on speed, and show other warnings once, not in each round."""
+        """Suppress Lightning's info logs and performance hints, and show other warnings once instead of every round."""
         with ExitStack() as stack:
             for logger in map(logging.getLogger, _LOGGERS):
                 stack.callback(logger.setLevel, logger.level)
@@ -229,7 +234,7 @@ class _Rounds:
 
 @contextmanager
 def _without_global_seed() -> Iterator[None]:
-    """Hide the seed of `seed_everything`, to which a Trainer may go back: all rounds would shuffle alike."""
+    """Temporarily unset the seed of `seed_everything`, which would make every round shuffle identically."""
     before = {name: os.environ.pop(name) for name in _SEED_VARIABLES if name in os.environ}
     try:
         yield
@@ -247,7 +252,7 @@ def _name_weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _copy_weights(module: nn.Module) -> dict[str, Tensor]:
-    """Return a copy of the weights if the module has hooks that may replace them, else nothing."""
+    """Return a copy of the weights if the module overrides `setup` or `configure_model`; otherwise {}."""
     base = _find_package(module).LightningModule
     if all(getattr(type(module), name) is getattr(base, name) for name in ("setup", "configure_model")):
         return {}
@@ -255,7 +260,7 @@ def _copy_weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _restore_weights(module: nn.Module, received: Mapping[str, Tensor]) -> None:
-    """Undo what `setup` and `configure_model` have done to the weights: each Trainer calls them again."""
+    """Copy the received weights back into the module, undoing any re-initialization by `setup` or `configure_model`."""
     with torch.no_grad():
         for name, now in _name_weights(module).items():
             if name in received and received[name].shape == now.shape:  # other changes are refused after the round
@@ -263,7 +268,7 @@ def _restore_weights(module: nn.Module, received: Mapping[str, Tensor]) -> None:
 
 
 def _check_remaining_schedule(trainer: Any) -> None:
-    """Refuse, or warn of, a schedule that is to be continued, but has ended with a client's first round."""
+    """Raise or warn if `keep_optimizer` would continue a learning rate schedule that ended in the first round."""
     for scheduler in (each.scheduler for each in trainer.lr_scheduler_configs):
         problem = f"`keep_optimizer` continues the `{type(scheduler).__name__}`, but after one round"
         if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps:

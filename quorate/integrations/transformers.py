@@ -63,6 +63,9 @@ def distribute(
 
 
 def _require_supported(trainer: Trainer) -> None:
+    """Raise `QuorateError` if the trainer uses parallelism, an optimizer or checkpoints that `distribute` can't
+    handle.
+    """
     if not isinstance(trainer, Trainer):
         raise QuorateError(
             f"`distribute` takes a `transformers.Trainer`; got {type(trainer).__name__}",
@@ -103,7 +106,7 @@ def _require_supported(trainer: Trainer) -> None:
 
 
 def _attach(trainer: Trainer) -> QuorateCallback:
-    """Return the trainer's `QuorateCallback`, which is added and connected at the first call."""
+    """Return the trainer's `QuorateCallback`; on the first call, add it and wrap the trainer's methods."""
     for each in trainer.callback_handler.callbacks:
         if isinstance(each, QuorateCallback):
             return each
@@ -125,6 +128,8 @@ def _attach(trainer: Trainer) -> QuorateCallback:
 
 
 def _run_within(context: Callable[[], AbstractContextManager[Any]], method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `method` so that each call runs inside a new `context()`."""
+
     @wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         with context():
