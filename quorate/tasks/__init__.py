@@ -5,13 +5,14 @@ A built-in task is a function in a file of the same name; its keyword arguments 
 `name = "folder/file.py:my_task"`.
 
 Keys:
-    weights: initial parameters, of any task: a safetensors file beside the recipe, or the folder of a finished run.
-    skip: leave out damaged samples, of any task: those that can't be read, hold NaN or infinity, or have another shape
-        than most. To find them, all are read once before the run, which then stores their numbers here.
-    validation: the share of the training data on which models are evaluated, in place of the test data, e.g. 0.2; to
-        choose settings. The model learns from the others.
-    validation_share: the same, as `--tune` sets it: the task's own validation data take the share's place, and the
-        samples of one owner stay together; see `quorate.tasks.data.validation.hold_out`.
+    weights: initial parameters, for any task: a safetensors file next to the recipe, or the folder of a finished run.
+    skip: whether to leave out damaged samples, for any task: those that can't be read, contain NaN or infinity, or
+        differ in shape from the majority. To find them, all samples are read once before the run, which then stores
+        their indices here.
+    validation: the fraction of the training data on which models are evaluated instead of the test data, e.g. 0.2; used
+        to choose settings. The model trains on the rest.
+    validation_share: like `validation`, as `--tune` sets it: the task's own validation data are used if it has any, and
+        the samples of one owner stay together; see `quorate.tasks.data.validation.hold_out`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ AnyData: TypeAlias = "Data | Dataset[Any] | Sized | Iterable[Any]"
 """Data in any form that a task converts: (x, y), a data set, a DataLoader, or a mapping of columns."""
 
 RECORDED = frozenset(["step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "ranks"])
-"""What `metrics.jsonl` holds of every run."""
+"""The keys that `metrics.jsonl` has in every run, which metrics can't use as names."""
 
 
 @dataclass(frozen=True)
@@ -49,12 +50,12 @@ class Task:
     Args:
         model: builds the module; initial parameters may be drawn from torch's global random state, which is seeded for
             the call. Or a module: each run trains a copy, from the weights that the module has when the run begins.
-        loss: (output, y) -> scalar, the *mean* over the batch's samples; or `quorate.tasks.own_loss`, of a
-            model that computes it itself.
+        loss: (output, y) -> scalar, the *mean* over the batch's samples; or `quorate.tasks.own_loss`, for a model that
+            computes its own loss.
         train: training data, divided among the workers: `Data(x, y)` or (x, y) with tensors, arrays or data frames; a
             data set of torch or of Hugging Face; or a `DataLoader`, of which the data set, `collate_fn`, `num_workers`
             and a `SubsetRandomSampler` or `WeightedRandomSampler` are used.
-        test: test data, for evaluation only; the same.
+        test: test data, for evaluation only, in any form that `train` accepts.
         metrics: name -> (output, y) -> float over the whole test set; `quorate.tasks.accuracy` follows the loss. The
             attribute `higher_is_better` of a metric, True or False, gives its direction; see `quorate.core.metrics`.
         l2: weight decay: adds l2/2 * |parameters|^2 to every worker's loss.
@@ -66,19 +67,20 @@ class Task:
         distance_correlation: weights by the name of a layer: adds weight * distance correlation between its outputs and
             the model's inputs to the loss, so that the layer reveals less (NoPeek); a recipe's [distance_correlation]
             replaces it.
-        early_stopping: when a training ends early; a recipe's [early_stopping] replaces it in federations.
+        early_stopping: when training ends early; a recipe's [early_stopping] replaces it in federations.
         attributes: names of sensitive attributes of a table, with the columns of the inputs (n, features) that hold
             them: one, or several for a one-hot encoding. An audit tries to guess them.
-        settled: settings that followed from the data, which the recipe of a run keeps.
-        notes: what was assumed or left out where the data were read; `check` and `run` print it.
-        tokens: of a sample, if it is text: runs record how many are learnt in a second.
-        cautions: sentences that are printed where they apply: "mean", if parameters are averaged that workers have
-            trained by themselves; "examples", if DP-SGD protects single samples.
+        settled: settings derived from the data, which are saved in the run's recipe.
+        notes: remarks on what was assumed or left out while reading the data; `check` and `run` print them.
+        tokens: number of tokens in a text sample; runs use it to record the tokens trained per second.
+        cautions: warnings to print, by situation: "mean" if locally trained parameters are averaged; "examples" if
+            DP-SGD protects single samples.
         describe: returns the inputs (...) of a sample as text by column, for reports; None: they are shown as numbers.
         read_rows: reads new rows or images, for predictions; None: by the names of a data frame's columns.
-        guess: returns the outputs for inputs (n, ...) of a model that always expects the same, with which the trained
-            one is compared; None: it expects the frequencies of the classes, or the mean target.
-        pretrained: whether the initial parameters come from a training, so that the trained model is compared with it.
+        guess: the constant baseline with which the trained model is compared: returns its outputs for inputs (n, ...);
+            None: it predicts the class frequencies, or the mean target.
+        pretrained: whether the initial parameters are pretrained, so that the trained model is compared with the
+            initial one.
         base_model: the identity of the pretrained model that the recipe names; it is set when the task is loaded.
         validation: validation data, in any form of `train`, on which early stopping and `--tune` select models.
         records: The rows of a table in their own units, for the statistics of a study.
@@ -156,7 +158,10 @@ class Task:
             object.__setattr__(self, "model", ModuleCopies(self.model))
         if taken := RECORDED & self.metrics.keys():
             name = min(taken)
-            raise RecipeError(f"a metric can't be named `{name}`, as a column of each run's records", f"own_{name}")
+            raise RecipeError(
+                f"a metric can't be named `{name}`, because every run already records a column of that name",
+                f"own_{name}",
+            )
         for name in ("train", "test", *(() if self.validation is None else ("validation",))):
             if not isinstance(getattr(self, name), Data):
                 from quorate.tasks.data.samples import data_of
@@ -170,29 +175,27 @@ class Task:
 
 
 def _require_same_order(train: Sequence[str] | None, test: Sequence[str] | None, kind: str = "test") -> None:
-    """Refuse training and test data of which a column has another place.
-
-    Raises:
-        DataError: with the column's name.
+    """Raise `DataError` if a column has a different position in the training data than in the test or validation
+    data.
     """
     for place, name in enumerate(train or ()):
         if test is not None and name in test and test[place : place + 1] != [name]:
             raise DataError(
-                f"column `{name}` is number {place + 1} of the training data, but {list(test).index(name) + 1} of the"
-                f" {kind} data",
+                f"column `{name}` is at position {place + 1} in the training data, but at {list(test).index(name) + 1}"
+                f" in the {kind} data",
                 f"give both the same columns: {kind} = {kind}.reindex(columns=train.columns, fill_value=0)",
             )
 
 
 def own_loss(output: Any, y: Any) -> Tensor:
-    """Return the loss that a model computes itself, because it gets the targets.
+    """Extract the loss from the output of a model that receives the targets and computes its own loss.
 
     Args:
         output: an object with `loss`, as `model(**inputs, labels=y)` of `transformers` returns, or (logits, loss).
-        y: the targets, which the model has.
+        y: the targets; unused, since the model has already received them.
 
     Raises:
-        RecipeError: if it computes none, or a program applies its layers without the targets.
+        RecipeError: if the output has no loss, e.g. because a program applies the model's layers without the targets.
     """
     several = output if isinstance(output, tuple) else (getattr(output, "loss", None),)
     found = next((each for each in several if isinstance(each, Tensor) and each.dim() == 0), None)
@@ -205,7 +208,7 @@ def own_loss(output: Any, y: Any) -> Tensor:
 
 
 def logits(output: Any) -> Tensor:
-    """Return a model's output as one tensor: of an object, as models of `transformers` return, its `logits`.
+    """Extract the logits tensor from a model's output, such as an output object of `transformers`.
 
     Args:
         output: a tensor, an object with `logits`, or (logits, loss) in any order.
@@ -228,7 +231,7 @@ def _kind(output: Any) -> str:
 
 
 def class_dimension(output: Tensor, y: Tensor) -> int:
-    """Return the dimension of the classes among outputs for targets (n, ...).
+    """Return the output's class dimension, 1 or -1, inferred from the shape of the targets (n, ...).
 
     Args:
         output: (n, classes, ...), as `cross_entropy` takes it, or (n, ..., classes), as language models return it.
@@ -238,7 +241,7 @@ def class_dimension(output: Tensor, y: Tensor) -> int:
 
 
 def accuracy(output: Tensor, y: Tensor) -> float:
-    """Return the share of correct predictions, in [0, 1]; nan if no label counts.
+    """Return the fraction of correct predictions, in [0, 1]; nan if all labels are ignored.
 
     As a metric of a task, it follows the task's loss instead: its `ignore_index`, its shift of labels, and whether it
     takes logits or probabilities. A note says what is counted, or why accuracy is left out.
@@ -254,7 +257,7 @@ def accuracy(output: Tensor, y: Tensor) -> float:
 
 
 def count_correct(output: Any, y: Tensor) -> tuple[int, int]:
-    """Return the number of correct predictions, and that of all; see `accuracy`."""
+    """Return the number of correct predictions and the total number of counted labels; see `accuracy`."""
     output = logits(output)
     if output.shape == y.shape and y.dim() > 1 and y.shape[1] > 1 and _sums_to_one(y):
         y = y.argmax(dim=1)
@@ -271,10 +274,12 @@ def accuracy_of_probabilities(output: Tensor, y: Tensor) -> float:
 
 
 def _sums_to_one(y: Tensor) -> bool:
+    """Return whether each row of `y` is a probability distribution, as one-hot and soft labels are."""
     return bool((y >= 0).all() and ((y.double().sum(dim=1) - 1).abs() < 1e-2).all())
 
 
 def _count_binary(output: Tensor, y: Tensor, threshold: float) -> tuple[int, int]:
+    """Return (correct, total) for binary predictions `output > threshold`, skipping ignored labels."""
     y = y.reshape(-1)
     is_correct = ((output.reshape(-1) > threshold) == (y > 0.5))[y.double() != IGNORED]
     return int(is_correct.sum()), len(is_correct)

@@ -21,7 +21,7 @@ from quorate.tasks.readers.census import CATEGORIES, UNKNOWN, Census, read_censu
 
 Institution = Literal["workclass", "education", "marital-status", "occupation", "race", "sex", "native-country"]
 SCALES = {"age": (40.0, 15.0), "education-num": (10.0, 3.0), "hours-per-week": (40.0, 12.0)}
-"""(center, scale) of each number: it becomes (number - center) / scale."""
+"""The (center, scale) of each numeric attribute, which is normalized as (value - center) / scale."""
 LOGARITHMS = {"capital-gain": 10.0, "capital-loss": 10.0}
 """Scale of each amount in dollars: it becomes log(1 + amount) / scale."""
 
@@ -43,9 +43,9 @@ def adult(
 
     Args:
         data: the data folder.
-        file: the training rows, inside the folder.
-        test_file: the test rows.
-        institution: the attribute that is the key, for partitions by institution.
+        file: path of the training file, relative to the data folder.
+        test_file: path of the test file, relative to the data folder.
+        institution: the attribute that serves as each sample's key, for partitions by institution.
         hidden: units of the hidden layer; 0 makes it a logistic regression.
 
     Returns:
@@ -59,7 +59,7 @@ def adult(
         DataError: if a file is missing or invalid.
     """
     if not 0 <= hidden <= 2**16:
-        raise RecipeError(f"hidden is a whole number from 0 to {2**16}; got {hidden}", "hidden = 32")
+        raise RecipeError(f"`hidden` must be an integer from 0 to {2**16}; got {hidden}", "hidden = 32")
     train, test = (_prepared(read_census(find(data, name)), institution) for name in (file, test_file))
     return Task(
         model=lambda: _build(train.x.shape[1], hidden),
@@ -73,7 +73,7 @@ def adult(
 
 
 def _columns(name: str) -> range:
-    """Return the columns of the inputs that hold a category."""
+    """Return the range of input columns that one-hot encode a categorical attribute."""
     start = len(SCALES) + len(LOGARITHMS)
     for each, values in CATEGORIES.items():
         if each == name:
@@ -83,7 +83,7 @@ def _columns(name: str) -> range:
 
 
 def described(x: Tensor) -> dict[str, str]:
-    """Return the columns of the data from the inputs (104,) of a person, which may be inexact."""
+    """Convert a person's possibly inexact input vector (104,) back to the census attributes, as text by name."""
     values, start = x.double().tolist(), len(SCALES) + len(LOGARITHMS)
     found = {
         name: f"{value * scale + center:.0f}"
@@ -100,6 +100,7 @@ def described(x: Tensor) -> dict[str, str]:
 
 
 def _prepared(census: Census, institution: Institution) -> Data:
+    """Normalize and one-hot encode the census rows, with the `institution` attribute as each sample's key."""
     columns = census.columns
     numbers = [(columns[name] - center) / scale for name, (center, scale) in SCALES.items()]
     numbers += [columns[name].double().log1p() / scale for name, scale in LOGARITHMS.items()]

@@ -40,11 +40,12 @@ def cifar10(
 
     Args:
         data: the data folder.
-        file: inside it, an archive with `x_train` and `x_test` (n, 32, 32, 3) and `y_train` and `y_test` (n,), uint8.
+        file: path, relative to the data folder, of an archive with `x_train` and `x_test` (n, 32, 32, 3) and `y_train`
+            and `y_test` (n,), uint8.
         model: `cnn` has three strided convolutions and a hidden layer of 96 (290,922 parameters), `resnet` eight
             layers, with three residual blocks and group normalisation (77,850 parameters with width 16).
         width: channels of the first block of `resnet`, a multiple of 4; the other blocks have 2 and 4 times as many.
-        normalization: of `resnet`: group or batch normalisation.
+        normalization: the normalisation layers of `resnet`: group or batch normalisation.
 
     Returns:
         A task with x (n, 3, 32, 32), float32, each channel with mean 0 and variance 1 over the training images, and
@@ -56,7 +57,7 @@ def cifar10(
     """
     if width % GROUP_CHANNELS or not GROUP_CHANNELS <= width <= 1024:
         raise RecipeError(
-            f"width is a multiple of {GROUP_CHANNELS} from {GROUP_CHANNELS} to 1024; got {width}", "width = 16"
+            f"`width` must be a multiple of {GROUP_CHANNELS} from {GROUP_CHANNELS} to 1024; got {width}", "width = 16"
         )
     path = find(data, file)
     arrays = read_npz(path, {"x_train": IMAGES, "y_train": (None,), "x_test": IMAGES, "y_test": (None,)})
@@ -65,6 +66,7 @@ def cifar10(
     mean, deviation = _channel_moments(arrays["x_train"])
 
     def prepared(part: str) -> Data:
+        """Return the "train" or "test" split as normalized, channels-first images with their labels."""
         x = arrays[f"x_{part}"].permute(0, 3, 1, 2).float().contiguous()
         return Data(x.sub_(mean).div_(deviation), arrays[f"y_{part}"].long())
 
@@ -119,6 +121,7 @@ class ResidualBlock(nn.Module):
 
 
 def _normalised(before: int, after: int, stride: int, by: Normalization) -> tuple[nn.Module, nn.Module]:
+    """Return a 3 x 3 convolution from `before` to `after` channels, and its normalization layer."""
     norm = nn.BatchNorm2d(after) if by == "batch" else nn.GroupNorm(after // GROUP_CHANNELS, after)
     return nn.Conv2d(before, after, 3, stride, padding=1, bias=False), norm
 

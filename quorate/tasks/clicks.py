@@ -29,9 +29,10 @@ MAX_DENSE_BITS = 22  # of a dense table, which is held and sent whole
 
 
 class FactorizationMachine(nn.Module):
-    """Log odds of a click, (n, fields) -> (n,): a bias, a weight per feature and, with factors, all products v_i .
+    """Predicts the log odds of a click, (n, fields) -> (n,).
 
-    v_j.
+    The output is a bias, plus a weight per feature, plus, with factors, all pairwise dot products of the factor
+    vectors.
     """
 
     def __init__(self, bits: int, factors: int, bias: float) -> None:
@@ -70,9 +71,9 @@ def clicks(
         file: the training rows, inside the data folder.
         test_file: the test rows; without it, the last fifth of the rows, the latest ones, is the test set.
         model: `factorisation_machine`, or `logistic_regression`, which has no factors.
-        bits: the tables have 2**bits rows; at most 22, since dense tables are sent whole.
+        bits: the embedding tables have 2**bits rows; at most 22, since dense tables are sent whole.
         factors: length of a row's factor vector.
-        l2: weight of |parameters|^2 / 2.
+        l2: weight decay: the coefficient of |parameters|^2 / 2 in the loss.
 
     Returns:
         A task with x (n, fields), int64, rows of the tables; y (n,), float32, 0 or 1; outputs (n,), log odds.
@@ -86,7 +87,7 @@ def clicks(
     require_factors(factors)
     width = factors if model == "factorisation_machine" else 0
     if 2**bits * (width + 1) * 4 > LIMIT:
-        raise RecipeError(f"2**{bits} rows of {width + 1} numbers take more than {LIMIT} bytes", "factors = 8")
+        raise RecipeError(f"2**{bits} rows of {width + 1} values take more than {LIMIT} bytes", "factors = 8")
     train, test, bias = split_rows(data, file, test_file, bits)
     return Task(
         model=lambda: FactorizationMachine(bits, width, bias),
@@ -99,7 +100,7 @@ def clicks(
 
 
 def require_factors(factors: int) -> None:
-    """Refuse factor vectors without entries.
+    """Validate that the length of the factor vectors is at least 1.
 
     Raises:
         RecipeError: if factors is less than 1.
@@ -112,7 +113,7 @@ def require_factors(factors: int) -> None:
 
 
 def split_rows(data: Path | None, file: str, test_file: str | None, bits: int) -> tuple[Data, Data, float]:
-    """Return training and test rows, and the log odds of a click in training; see `clicks`.
+    """Load the training and test rows, and return them with the log odds of a click in training; see `clicks`.
 
     Raises:
         DataError: if a file is missing or invalid, or the training or test rows are all of one class.
@@ -125,7 +126,7 @@ def split_rows(data: Path | None, file: str, test_file: str | None, bits: int) -
         test = read_rows(data, test_file, bits)
     if train.x.shape[1] != test.x.shape[1]:
         raise DataError(
-            f"`{file}` has {train.x.shape[1]} features a row, but `{test_file}` has {test.x.shape[1]}",
+            f"`{file}` has {train.x.shape[1]} features per row, but `{test_file}` has {test.x.shape[1]}",
             "use two files of the same data set",
         )
     for part, name, where in ((train, "training", file), (test, "test", test_file or file)):
@@ -140,12 +141,12 @@ def split_rows(data: Path | None, file: str, test_file: str | None, bits: int) -
 
 
 def read_rows(data: Path | None, file: str, bits: int) -> Data:
-    """Read samples as row numbers of a table of any size; memory does not depend on the table's size.
+    """Read a click log, with features hashed to embedding row indices; memory does not depend on the table's size.
 
     Args:
         data: the data folder.
-        file: inside it, Criteo's CSV if the name ends in `.csv` or `.csv.gz`, else one-hot rows `label index:1 ...`;
-            both may be gzipped, `.gz`.
+        file: path relative to the data folder: Criteo's CSV if the name ends in `.csv` or `.csv.gz`, else one-hot rows
+            `label index:1 ...`; both may be gzipped, `.gz`.
         bits: the table has 2**bits rows, with bits from 1 to 62.
 
     Returns:

@@ -50,7 +50,7 @@ def digits(*, hidden: int = 64) -> Task:
 
 @cache
 def _load() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return pixels (n, 64) and labels (n,) from scikit-learn's file; importing scikit-learn takes over a second."""
+    """Return pixels (n, 64) and labels (n,), read directly from scikit-learn's file to avoid its slow import."""
     spec = importlib.util.find_spec("sklearn")
     folders = (spec.submodule_search_locations if spec else None) or ()
     path = next((path for folder in folders if (path := Path(folder, "datasets/data/digits.csv.gz")).is_file()), None)
@@ -64,7 +64,7 @@ def _load() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
 
 
 def _test_mask(y: Tensor) -> Tensor:
-    """Return a mask (n,) of a fixed fifth of each class."""
+    """Return a mask (n,) that selects a fixed fifth of each class as the test set."""
     test = torch.zeros(len(y), dtype=torch.bool)
     generator = Rand(0).fold("digits", "test").generator()
     for label in range(10):

@@ -1,7 +1,7 @@
 """Classify your own images: from a folder for each class, or from a table of files and labels.
 
-A pretrained model gets them from its own image processor. For other models, they are scaled to one size by their
-shorter side, and cut in the middle. Those that are missing or damaged are left out, counted and named.
+For a pretrained model, its own image processor prepares the images. For other models, they are resized by their shorter
+side and center-cropped. Missing or damaged images are left out, counted and named.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ def images(
     """Classify images.
 
     Args:
-        recipe_folder: where a model of your own is looked for.
-        folder: below the data folder: it has a folder for each class, or the files that a table names.
-        file: a table with a row for each image; (): the folders say the classes.
+        recipe_folder: the folder in which a model of your own is looked up.
+        folder: a folder below the data folder, with either a subfolder for each class or the files that a table names.
+        file: a table with a row for each image; (): the subfolder names are the classes.
         path: the table's column with the names of the files.
         target: the table's column with the classes.
-        test_folder: with a folder for each class, for the test; "": a share of the images is for the test.
-        test: this share.
+        test_folder: a folder of test images, with a subfolder for each class; "": a fraction of the images is held out.
+        test: the fraction of the images that is held out for testing, if there is no `test_folder`.
         size: height and width of the inputs, in pixels. With the default, a pretrained model's image processor decides.
         colours: "colour", or "grey" for one channel.
         pixel_range: the values of black and white in images of more than 8 bits, such as [0, 4095]; others are clipped.
@@ -74,8 +74,8 @@ def images(
             your own function: "net.py:Net" is called with the numbers of channels, pixels on a side, and classes.
         preprocessing: "0.3" reads images as that version did, for a federation with its sites: without the model's
             image processor, and with 8 bits.
-        classes: the names of all classes; (): those that the data have. With them, a site of a federation may lack
-            some, and its server needs no data.
+        classes: the names of all classes; (): the classes found in the data. With this list, a site of a federation may
+            lack some classes, and the server needs no data.
         features: the classes as a run stores them; (): they follow from `classes`, or from the data.
 
     Returns:
@@ -135,7 +135,7 @@ def images(
 
 
 def _read_new_images(reader: Reader, answer: Feature, path: Path) -> NewRows:
-    """Read an image, or all in a folder and below it, as the training images were read; their names are the keys."""
+    """Read an image or a folder tree of images for prediction, preprocessed as in training; file names are the keys."""
     root, names = list_unlabelled(path, SUFFIXES)
     if not names:
         raise DataError(
@@ -148,7 +148,7 @@ def _read_new_images(reader: Reader, answer: Feature, path: Path) -> NewRows:
 
 
 def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tuple[Transform, list[str]]:
-    """Return how images become the inputs of a model, and notes."""
+    """Return the image preprocessing transform for a model, and notes for the user."""
     if model == "cnn" or ":" in model or is_old:
         return Squares(size, channels), []
     from quorate.tasks.models.pretrained import count_channels, image_processor
@@ -167,7 +167,7 @@ def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tup
 def _read(
     files: LabelledFiles, feature: Feature | None, reader: Reader, *, chooses_range: bool
 ) -> tuple[Feature, Data, list[str], Reader]:
-    """Return the classes, the images that can be read with their classes, notes, and the reader with its range."""
+    """Load labelled images; return the class `Feature`, the data, notes, and the reader with its chosen pixel range."""
     answer, y, places = classified(files.labels, feature)
     paths = [files.paths[place] for place in places.tolist()]
     x, kept, notes, reader = read_images(paths, reader, chooses_range=chooses_range)
@@ -179,10 +179,11 @@ def _read(
 
 
 def read_image(path: Path, size: int, colours: Colours, pixel_range: Sequence[float] = ()) -> Tensor | str:
-    """Return an image (channels, size, size) for a model without an image processor, or why it can't be read.
+    """Read one image as a tensor (channels, size, size), without an image processor; on failure, return the reason.
 
     Args:
-        pixel_range: see `images`; (): the image is cut down to 8 bits by the range of its type.
+        pixel_range: the values of black and white, as in `images`; (): reduce the image to 8 bits by the range of its
+            type.
 
     Raises:
         DataError: if it is within the limit of pixels, but can't be decoded in this machine's memory.

@@ -45,11 +45,11 @@ def k_means(
         data: the data folder.
         file: the training samples in LIBSVM's format, inside the folder; `generated` needs no files.
         test_file: the test samples.
-        features: columns of x.
-        l2: weight of |w|^2 / 2; it pulls the centroids towards the origin.
+        features: number of input features.
+        l2: the coefficient of |w|^2 / 2 in the loss; it pulls the centroids towards the origin.
         clusters: number k of centroids, and of clusters in generated samples.
         samples: number of training samples, if the file is `generated`.
-        dtype: of x and w.
+        dtype: floating-point type of the samples and the centroids.
 
     Returns:
         A task with x (n, features), y (n,), int64, which the loss ignores, and outputs (n, k).
@@ -79,7 +79,7 @@ def nearest_loss(output: Tensor, y: Tensor) -> Tensor:
 
 
 def _distinct_samples(x: Tensor, k: int, file: str) -> Tensor:
-    """Draw k distinct samples."""
+    """Draw k distinct samples in a fixed pseudo-random order; raise `DataError` if there are fewer."""
     shuffled = x[torch.randperm(len(x), generator=Rand(0).fold("k_means").generator())]
     remaining = torch.ones(len(x), dtype=torch.bool)
     chosen: list[Tensor] = []

@@ -70,32 +70,35 @@ def language_model(
     lora: Lora | None = None,
     quantize: Annotated[Quantization, ADDED] = "none",
 ) -> Task:
-    """Predict the next token of texts; of chats, the answers; after prompts, their completions.
+    r"""Predict the next token of texts; of chats, the answers; after prompts, their completions.
 
     Args:
-        file: below the data folder: text files, tables, JSON, or a folder that `save_to_disk` of `datasets` wrote;
-            several, or a pattern such as "letters/*.txt".
-        column: of a table, or the key of JSON, that holds what is learnt: texts, chats, completions or tokens. Those
-            with the usual names are found without it; see `format`.
+        file: the training data, below the data folder: text files, tables, JSON, or a folder that `save_to_disk` of
+            `datasets` wrote; one name, several, or a pattern such as "letters/*.txt".
+        column: the table column or JSON key with the training content: texts, chats, completions or tokens. Fields with
+            the usual names are found without it; see `format`.
         prompt: the column or key of the prompts, if `column` holds their completions, such as "question".
-        format: of the records, if they have the fields of several: "text"; "chat" (`messages`, `conversations`, or a
-            prompt and its completion as question and answer); "completion" (`prompt` and `completion`); "alpaca"
-            (`instruction`, `input` and `output`); or "tokens" (`input_ids`, with `labels` or masks).
-        separator: between the texts of a text file, such as "\\n\\n" for paragraphs; "": each file is one text.
+        format: the record format, needed if records have the fields of several: "text"; "chat" (`messages`,
+            `conversations`, or a prompt and its completion as question and answer); "completion" (`prompt` and
+            `completion`); "alpaca" (`instruction`, `input` and `output`); or "tokens" (`input_ids`, with `labels` or
+            masks).
+        separator: the string that separates the texts in a text file, such as "\\n\\n" for paragraphs; "": each file is
+            one text.
         owner: the column or key that names each text's owner, for `[partition] name = "natural"`; "": a table or a file
             of JSON lines is one owner's, and so is a folder of text files.
-        test_file: with the texts for the test; "": some of `file` are for the test.
-        test: the share of texts for the test, if they have no file; of fewer than 10, it is the end of each.
-        length: tokens of a sequence. Short texts share one, without seeing each other. A longer text goes on in the
-            next one; a longer chat or completion loses its end.
-        unit: what a sample for the training is, which DP-SGD protects. "sequence": full ones, so that a long text has
-            several; "document": each text by itself, of which the first `length` tokens are learnt.
+        test_file: the file or files with the test texts; "": part of `file` is held out.
+        test: the fraction of the texts that is held out if there is no `test_file`; with fewer than 10 texts, the end
+            of each is held out.
+        length: number of tokens in a sequence. Short texts are packed into one, without attending to each other. A
+            longer text continues in the next sequence; a longer chat or completion is truncated.
+        unit: the training sample, which is what DP-SGD protects. "sequence": a full sequence, so that a long text has
+            several; "document": each text by itself, truncated to `length` tokens.
         model: "gpt", a new one of the sizes below, whose tokens are bytes; or a causal model of `transformers`, by its
             name on a model hub or by its folder.
-        layers: of a `gpt`.
-        width: of a `gpt`: length of the vectors between layers.
-        heads: of a `gpt`: of each attention; a divisor of `width`.
-        dropout: of a `gpt`: the share of numbers that are set to 0 in training, from 0 to below 1.
+        layers: number of layers of a `gpt`.
+        width: hidden size of a `gpt`.
+        heads: number of attention heads of a `gpt`; a divisor of `width`.
+        dropout: dropout probability of a `gpt`, from 0 to below 1.
         lora: `[task.lora]` trains only adapters of a pretrained model, of the rank `r` (8), times `alpha` (16) / `r`,
             with `dropout` (0) of their inputs, in the layers that `targets` names, such as ["q_proj"]; by default, in
             those that `peft` chooses. With `a = "frozen"`, all workers keep the same random A, and train B.
@@ -104,7 +107,7 @@ def language_model(
 
     Returns:
         A task with x (n, length + 1), int64, and y (n, length); see `quorate.tasks.language.packing`. Its model returns
-        how much each token surprises it; `perplexity` is e to the mean of that.
+        each token's negative log likelihood; `perplexity` is the exponential of their mean.
 
     Raises:
         RecipeError: if a setting is out of range.
@@ -128,7 +131,7 @@ def language_model(
     corpus, remarks = Corpus(tokens.size), Remarks()
 
     def read(names: str | Sequence[str]) -> int:
-        """Add the documents of some files to the corpus, and return the number of all so far."""
+        """Add the documents of some files to the corpus, and return the total number of documents so far."""
         documents = iterate_documents(data, names, Selection(format, column, prompt), owner, separator, remarks)
         deque(Encoder(tokens, length, remarks).add_all(documents, corpus), maxlen=0)
         return len(corpus.documents.starts)
@@ -163,18 +166,18 @@ def language_model(
 
 
 def load_tokens(model: str) -> Tokens:
-    """Return how the model that the setting `model` names cuts texts."""
+    """Return the tokenizer for the setting `model`: bytes for "gpt", otherwise the pretrained model's own."""
     return Bytes() if model == "gpt" else Pretrained(tokenizer(model))
 
 
 def frequent(train: Data, tokens: int, x: Tensor) -> Tensor:
-    """Return how much each token surprises a model that only knows how often each occurs in the training's texts.
+    """Return each token's negative log likelihood under a unigram model of the training texts.
 
-    Those that don't occur share as much probability as there are different ones that do: see Witten and Bell, "The
+    Unseen tokens share a total count equal to the number of distinct seen tokens: see Witten and Bell, "The
     zero-frequency problem", IEEE Transactions on Information Theory 37, 1991, method C.
 
     Args:
-        tokens: number of different ones that the model knows.
+        tokens: the vocabulary size.
         x: (n, length + 1), packed sequences.
     """
     counts, rows = torch.zeros(tokens, dtype=torch.float64), max(1, AT_ONCE // train.x.shape[1])
@@ -187,13 +190,15 @@ def frequent(train: Data, tokens: int, x: Tensor) -> Tensor:
 
 
 def loss(output: Tensor, y: Tensor) -> Tensor:
-    """Return the mean surprise (n, length) over all tokens of a batch that are learnt, as `transformers` does."""
+    """Return the mean of the per-token losses (n, length) over all unmasked tokens of a batch, as `transformers`
+    does.
+    """
     full_sequences = ((y > 0).sum(dim=-1) / y.shape[-1]).sum()
     return _sum_per_position(output, y) / torch.where(full_sequences > 0, full_sequences, 1.0)
 
 
 def _sum_per_position(output: Tensor, y: Tensor) -> Tensor:
-    """Return the sum of the surprise at the learnt tokens, over the length of a sequence.
+    """Return the sum of the unmasked tokens' losses, divided by the sequence length.
 
     This is the loss of one example in DP-SGD: each token counts the same, whatever the other examples are.
     """
@@ -205,11 +210,12 @@ loss.of_example = _sum_per_position  # type: ignore[attr-defined]
 
 
 def perplexity(output: Tensor, y: Tensor) -> float:
-    """Return e to the mean surprise: among so many equally likely tokens, one would be as unsure."""
+    """Return the perplexity: the exponential of the mean per-token loss, weighted by `y`."""
     return math.exp(min(700.0, float((output.double() * y).sum() / y.sum())))
 
 
 def _require_sizes(length: int, layers: int, width: int, heads: int, dropout: float) -> None:
+    """Validate the sequence length, and the sizes and dropout of a `gpt`."""
     for name, value, usual in (
         ("length", length, 256),
         ("layers", layers, 4),
@@ -217,7 +223,7 @@ def _require_sizes(length: int, layers: int, width: int, heads: int, dropout: fl
         ("heads", heads, 4),
     ):
         if not 1 <= value <= 2**20:
-            raise RecipeError(f"`{name}` is a whole number from 1 on; got {value}", f"{name} = {usual}")
+            raise RecipeError(f"`{name}` must be a positive integer; got {value}", f"{name} = {usual}")
     if width % heads:
         raise RecipeError(
             f"{heads} heads can't share a width of {width} equally", f"width = {heads * (width // heads + 1)}"
@@ -229,11 +235,12 @@ def _require_sizes(length: int, layers: int, width: int, heads: int, dropout: fl
 def _sequences(
     corpus: Corpus, count: int, share: float, length: int, tokens: Tokens, alone: bool, remarks: Remarks
 ) -> tuple[Data, Data]:
-    """Return the sequences for training and for the test.
+    """Split the corpus into training and test documents, and return both packed into sequences.
 
     Args:
-        count: number of the documents of `file`. Any that follow are for the test; otherwise, a `share` of these is.
-        alone: whether each document for training has one sequence, and shares it with none.
+        count: number of documents from `file`. Any later ones are the test set; without them, the fraction `share` is
+            held out.
+        alone: whether each training document gets exactly one sequence of its own.
     """
     every = corpus.documents
     if count < len(every.starts):
@@ -241,7 +248,7 @@ def _sequences(
     elif count >= _FEW or not corpus.is_all_learnt:
         own, others = (every.select(each.numpy()) for each in divided(count, share))
     else:
-        remarks.add(f"the test has the last {100 * share:.3g}% of each text, as there are few")
+        remarks.add(f"the last {100 * share:.3g}% of each text is held out for testing, because there are few texts")
         own, others = _divide_texts(every, share)
     # Owners are numbered in the order in which the training's documents name them, and then the test's.
     first = np.unique(np.concatenate([own.owners, others.owners]), return_index=True)[1]
@@ -256,26 +263,28 @@ def _sequences(
 
 
 def _divide_texts(texts: Spans, share: float) -> tuple[Spans, Spans]:
-    """Return the beginnings of texts, and their ends of a share of the tokens."""
+    """Split each text into a beginning for training, and an end with the fraction `share` of its tokens for testing."""
     if not 0 < share < 1:
-        raise RecipeError(f"`test` is a share of the texts between 0 and 1; got {share}", "test = 0.1")
+        raise RecipeError(f"`test` must be a fraction between 0 and 1; got {share}", "test = 0.1")
     kept = np.maximum(1, texts.sizes - np.maximum(1, np.round(share * texts.sizes).astype(np.int64)))
     return texts._replace(sizes=kept), texts._replace(starts=texts.starts + kept - 1, sizes=texts.sizes - kept + 1)
 
 
 def _pack_data(corpus: Corpus, documents: Spans, owners: Tensor, length: int, tokens: Tokens, alone: bool) -> Data:
-    """Return the sequences of documents: no sequence has texts of two owners.
+    """Pack documents into `Data` with loss weights; no sequence mixes the texts of two owners.
 
     Args:
-        owners: the key of each owner, by its number in the corpus.
+        owners: the key of each owner, by its index in the corpus.
         alone: whether each document has one sequence. Its targets depend on no other document then.
 
     Raises:
-        DataError: if nothing is to be learnt.
+        DataError: if no token counts in the loss.
     """
     x, learnt, numbers, origins = pack(corpus, documents, length, tokens.end, tokens.size, alone)
     if not len(x):
-        raise DataError("there is too little text to train and to test", "add some; of chats, answers are learnt")
+        raise DataError(
+            "there is too little text to train and to test", "add more text; in chats, only the answers count"
+        )
     weight = 1 / length if alone else len(x) / int(np.count_nonzero(learnt.numpy()))
     if x.numel() >= _COMPACT:
         return CompactData(x, learnt, owners[numbers], weight=weight).set_origins(origins)

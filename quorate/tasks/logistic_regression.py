@@ -27,10 +27,10 @@ def logistic_regression(
         data: the data folder.
         file: the training samples in LIBSVM's format, inside the folder; `generated` needs no files.
         test_file: the test samples.
-        features: columns of x.
-        l2: weight of |w|^2 / 2.
+        features: number of input features.
+        l2: the coefficient of |w|^2 / 2 in the loss.
         samples: number of training samples, if the file is `generated`.
-        dtype: of x and w.
+        dtype: floating-point type of the samples and the weights.
 
     Returns:
         A task with x (n, features), y (n,), -1 or +1, and outputs (n,), w.x.

@@ -25,10 +25,9 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
 
     Args:
         data: the data folder.
-        folder: inside the data folder, with `train-images-idx3-ubyte`, `train-labels-idx1-ubyte`,
-        `t10k-images-idx3-ubyte` and
-            `t10k-labels-idx1-ubyte`, each plain or `.gz`. Without a folder `mnist`, the files are also looked for in
-            the data folder itself.
+        folder: the subfolder of the data folder with `train-images-idx3-ubyte`, `train-labels-idx1-ubyte`,
+            `t10k-images-idx3-ubyte` and `t10k-labels-idx1-ubyte`, each plain or `.gz`. Without a folder `mnist`, the
+            files are also looked for in the data folder itself.
         model: `2nn` has two hidden layers of 200 (199,210 parameters), `mlp` of 1024 and 192 (1,002,570), `cnn` two
             convolutions of 5 x 5 and a hidden layer of 512 (1,663,370).
 
@@ -53,6 +52,7 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
 
 
 def _read(home: Path, part: str, model: Model) -> Data:
+    """Read the "train" or "t10k" split from a folder of IDX files, scaled to [0, 1] and shaped for the model."""
     images, labels = (
         find(home, f"{part}-{name}", f"{part}-{name}.gz") for name in ("images-idx3-ubyte", "labels-idx1-ubyte")
     )

@@ -59,8 +59,8 @@ def movielens(
     Args:
         data: the data folder.
         file: inside the data folder, a `ratings.csv` of ml-latest-small or any other MovieLens data set in that format.
-        dimension: of the vectors p and q; the model has (users + movies) * (dimension + 1) parameters.
-        l2: weight of |parameters|^2 / 2; the mean of the training ratings is not a parameter.
+        dimension: length of the factor vectors p and q; the model has (users + movies) * (dimension + 1) parameters.
+        l2: the coefficient of |parameters|^2 / 2 in the loss; the mean of the training ratings is not a parameter.
         test_ratings: number of ratings per user in the test set: the latest ones, but never all; ties in time are
         broken
             by the order in the file.
@@ -90,10 +90,10 @@ class RatingSplit(NamedTuple):
 
     Args:
         train: x (n, 2), user and movie, numbered from 0; y (n,), stars; the key is the user.
-        test: likewise.
+        test: the test ratings, in the same form.
         users: number of users.
         movies: number of movies.
-        mean: of the training ratings, in stars.
+        mean: the mean training rating, in stars.
     """
 
     train: Data

@@ -52,9 +52,9 @@ def movielens_user(
 
     Args:
         data: the data folder.
-        file: inside the data folder, as for `movielens`.
-        dimension: of the vectors; the model has (movies + 1) * (dimension + 1) parameters.
-        l2: weight of |parameters|^2 / 2.
+        file: path of the ratings file, relative to the data folder, as for `movielens`.
+        dimension: length of the factor vectors; the model has (movies + 1) * (dimension + 1) parameters.
+        l2: the coefficient of |parameters|^2 / 2 in the loss.
         test_ratings: number of ratings per user in the test set: the latest ones, but never all.
 
     Returns:
@@ -77,4 +77,5 @@ def movielens_user(
 
 
 def _movies(data: Data) -> Data:
+    """Return the ratings with only the movie index as the input."""
     return Data(data.x[:, 1].contiguous(), data.y, data.key)

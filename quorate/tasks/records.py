@@ -46,7 +46,7 @@ class Schema:
         event: The index of the target's class that counts as the event; None unless it has two classes.
         time: The column with the time until the event or censoring, or with the exposure of a count.
         has_groups: Whether several rows may belong to one person.
-        threshold: The probability of the event from which on the decision is for it.
+        threshold: The probability at or above which the event is predicted.
     """
 
     predictors: tuple[Variable, ...]
@@ -59,13 +59,13 @@ class Schema:
 
 @dataclass(frozen=True)
 class Records:
-    """Rows of a table. A category is its index; one that `Variable.categories` lacks is their number.
+    """Rows of a table as arrays. Categories are stored as indices; an unknown one gets `len(Variable.categories)`.
 
     Args:
         values: The predictors (n, p); NaN where a value is missing.
         target: The outcome (n,): the index of a class, or a number.
         time: The values (n,) of `Schema.time`; NaN where they are missing, or if there is no such column.
-        person: The same number (n,) for the rows of one group; without groups, each row has its own.
+        person: The group id (n,) of each row; without groups, each row has its own.
         position: The position (n,) of each row in the task's training data or test data.
     """
 
@@ -87,7 +87,7 @@ class Records:
         return len(np.unique(self.person))
 
     def select_samples(self, rows: Integers | NDArray[np.bool_]) -> Records:
-        """Return the records of a subset of the samples, with their positions in that subset."""
+        """Return the selected records, with their positions renumbered from 0 to match a subset of the samples."""
         found = self.select(rows)
         object.__setattr__(found, "position", np.arange(len(found)))
         return found
@@ -100,7 +100,7 @@ class DeferredRecords(Records):
     def create(
         cls, read: Callable[[], Floats], target: Floats, time: Floats, person: Integers, position: Integers
     ) -> Records:
-        """Return records whose `values` are the result of a function."""
+        """Return records whose `values` are loaded by calling `read` on first access."""
         found = object.__new__(cls)
         vars(found).update(_read=read, target=target, time=time, person=person, position=position)
         return found

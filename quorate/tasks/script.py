@@ -40,7 +40,7 @@ _METRICS: dict[str, Callable[..., float]] = {
     "accuracy_of_probabilities": accuracy_of_probabilities,
 }
 _OF_NUMBERS = ("huber_loss", "l1_loss", "mse_loss", "poisson_nll_loss", "smooth_l1_loss")
-"""Losses of models that predict numbers, not classes."""
+"""The regression losses, for which accuracy is meaningless."""
 
 
 def script(
@@ -55,13 +55,13 @@ def script(
     loss: str = "cross_entropy",
     metrics: Sequence[str] = ("accuracy",),
 ) -> Task:
-    """Return the task of a script.
+    """Build a task from the model, data, loss and metrics that your script defines.
 
     Args:
         file: the script, or a module that can be imported.
-        recipe_folder: where the file is looked for; the recipe's own.
+        recipe_folder: the recipe's folder, in which the file is looked up.
         data: the data folder.
-        model: makes the module, or is one.
+        model: the name of the module in the script, or of a class or function that builds it.
         train: the training data, or a function that returns it.
         test: the test data, or a function that returns it.
         validation_data: the validation data for early stopping and `--tune`, or a function that returns it.
@@ -76,10 +76,11 @@ def script(
     """
 
     def part(name: str) -> Any:
+        """Return the script's attribute of this name."""
         return registry.attribute("task", f"{file}:{name}", recipe_folder)
 
     def own_or(name: str, others: Mapping[str, Any], place: str = "") -> Any:
-        """Return a function of the script or, if it has none of that name, another one."""
+        """Return the script's function of this name or, if it has none, the built-in one from `others`."""
         try:
             return part(name)
         except RecipeError as error:
@@ -91,6 +92,7 @@ def script(
             raise RecipeError(error.problem, f"did you mean `{near}`{place}?") from None
 
     def loaded(found: Any) -> Any:
+        """Return a data set as it is, or call a data function, passing the data folder if it has a `data` argument."""
         if isinstance(found, Dataset | DataLoader) or not callable(found):
             return found
         folder = inspect.signature(found).parameters.get("data")
@@ -112,11 +114,13 @@ def script(
     if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
         return task  # see `quorate.training.accuracy_probe`
     others = {name: each for name, each in measures.items() if name != "accuracy"}
-    return replace(task, metrics=others, notes=[*task.notes, "accuracy is left out: the loss is one of numbers"])
+    return replace(task, metrics=others, notes=[*task.notes, "accuracy is left out: the loss is a regression loss"])
 
 
 def training_on_import(path: Path) -> int | None:
-    """Return the first line of a script at which importing it would train; None if there is none, or no such file."""
+    """Return the line of the first top-level statement that calls `.backward()`, and so would train on import; or
+    None.
+    """
     try:
         body = ast.parse(path.read_bytes()).body
     except (OSError, SyntaxError, ValueError):

@@ -53,11 +53,13 @@ def shakespeare(
 
     Args:
         data: the data folder.
-        file: inside the data folder: turns, separated by empty lines, each a line `NAME:` followed by the text.
+        file: path of the play's text, relative to the data folder: turns, separated by empty lines, each a line `NAME:`
+            followed by the text.
         length: characters per sequence; a shorter rest is omitted, and so are speakers with too little text.
         embedding: length of a character's vector.
         hidden: units of the recurrent layer.
-        speakers: keep this many speakers, those with the most text, and of equal ones the first; None: all. With as
+        speakers: the number of speakers to keep, those with the most text (ties go to the earlier one); None: all. With
+            as many clients as speakers, each client is one speaker with training and test text.
         many
             clients, each client is one speaker with training and test text.
 
@@ -84,7 +86,7 @@ def shakespeare(
 
 
 class Sequences(NamedTuple):
-    """Sequences of characters, which are numbered by their places in an alphabet; see `shakespeare`."""
+    """Training and test sequences of character indices, with the alphabet that they index; see `shakespeare`."""
 
     alphabet: Sequence[str]
     train: Data
@@ -92,7 +94,7 @@ class Sequences(NamedTuple):
 
 
 def sequences(data: Path | None, file: str, length: int, speakers: int | None = None) -> Sequences:
-    """Read the text of the speakers as sequences of a length; see `shakespeare` for arguments and errors."""
+    """Read the speakers' texts, and cut them into training and test sequences; see `shakespeare` for the arguments."""
     path = find(data, file)
     texts = _longest(read_turns(path), speakers)
     alphabet = sorted(set().union(*texts.values()))

@@ -44,7 +44,7 @@ def sparse_clicks(
         model: `factorisation_machine`, or `logistic_regression`, which has no factors.
         bits: the table has 2**bits rows, from 1 to 62.
         factors: length of a row's factor vector.
-        l2: weight of |row|^2 / 2, for each row that a batch touches.
+        l2: the coefficient of |row|^2 / 2 in the loss, for each row that a batch touches.
 
     Returns:
         A task with x (n, features + 1), int64, ids of rows, the last of them the bias; y (n,), float32, 0 or 1; outputs
@@ -72,8 +72,9 @@ def sparse_clicks(
 
 
 def initial_rows(ids: Tensor, rand: Rand, *, bits: int, factors: int, bias: float) -> Tensor:
-    """Return the initial values (n, 1 + factors) of rows: small random factors and a weight of 0, except for the
-    bias.
+    """Return the initial values (n, 1 + factors) of table rows: a weight of 0 and small random factors.
+
+    The bias row gets `bias` as its weight, and factors of 0.
     """
     rows = torch.zeros(len(ids), 1 + factors)
     is_bias = ids == 2**bits
@@ -84,7 +85,7 @@ def initial_rows(ids: Tensor, rand: Rand, *, bits: int, factors: int, bias: floa
 
 
 def log_odds(rows: Tensor, x: Tensor) -> Tensor:
-    """Return the sum of all weights and of the products v_i . v_j of all pairs of features.
+    """Compute a factorisation machine's log odds: the sum of all weights and of all pairwise factor dot products.
 
     Args:
         rows: (u, 1 + factors), a weight and a factor vector each.
@@ -101,4 +102,5 @@ def log_odds(rows: Tensor, x: Tensor) -> Tensor:
 
 
 def _with_bias(part: Data, bits: int) -> Data:
+    """Return the data with the bias row's id appended to each sample as a last feature."""
     return Data(torch.cat([part.x, torch.full((len(part), 1), 2**bits)], dim=1), part.y)

@@ -58,12 +58,12 @@ def streamed_clicks(
             `is_click`.
         numbers: The columns whose values are binned; (): Criteo's `I1` to `I13`, unless `categories` are given.
         categories: The columns whose values are hashed as they are written; (): all others except `id`.
-        ignore: The columns that are no features.
+        ignore: The columns that are not used as features.
         columns: The names of all columns of files without a header; (): Criteo's `label`, `I1` to `I13`, `C1` to `C26`.
         model: `logistic_regression`, or `factorisation_machine`, which has factors, too.
         bits: The table has 2**bits rows, with bits from 1 to 62.
         factors: The length of a row's factor vector.
-        l2: The weight of |row|^2 / 2, for each row that a batch touches.
+        l2: The coefficient of |row|^2 / 2 in the loss, for each row that a batch touches.
 
     Returns:
         A task with x (n, features + 1), int64, ids of rows, the last of them the bias; y (n,), float32, 0 or 1; outputs

@@ -1,7 +1,8 @@
 """Predict a column of your own table: a CSV file, a workbook or Parquet, as people and programs save them.
 
-Columns are read as what they hold: numbers, dates and categories. Keys, free texts and columns of a single value are
-left out. `quorate data FILE` shows how, and writes `site.toml`, for what the cells alone can't make clear.
+Each column's kind is inferred: numbers, dates or categories. Keys, free texts and constant columns are left out.
+`quorate data FILE` shows how columns are read, and writes `site.toml`, in which you resolve what the cells leave
+ambiguous.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from quorate.tasks.tabular.samples import build_schema
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 
 WEIGHT_DECAY = 5.0
-"""In a sum over all rows: few rows make a simple model, and many a flexible one."""
+"""The default L2 penalty on the loss summed over all rows, so that small tables are regularized more strongly."""
 _YEAR_200 = -646_479  # days since 1970
 
 
@@ -76,26 +77,26 @@ def table(
     """Predict a column of a table from the others.
 
     Args:
-        file: below the data folder: `.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods` or `.parquet`; several files with the same
-            columns, or a pattern such as "*.csv".
+        file: the table, below the data folder: `.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods` or `.parquet`; or several files
+            with the same columns, or a pattern such as "*.csv".
         target: the column to predict: categories, or numbers.
-        recipe_folder: where a model of your own is looked for.
-        test_file: with the rows for the test; (): they are taken from `file`.
-        test: the share of each owner's rows, or groups, that is held out for the test if there is no `test_file`; 0 for
-            none. The split is stratified by the target.
+        recipe_folder: the folder in which a model of your own is looked up.
+        test_file: the file or files with the test rows; (): they are held out from `file`.
+        test: the fraction of each owner's rows, or groups, that is held out for the test if there is no `test_file`; 0
+            for none. The split is stratified by the target.
         owner: the column that names each row's owner, for `[partition] name = "natural"`; "": each file is one owner's.
         model: "mlp", with a hidden layer; "linear"; or your own function: "net.py:Net" is called with the numbers of
             inputs and outputs.
         hidden: units of the hidden layer.
         l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of selected
             rows of `file` that have a target.
-        sheet: of a workbook; "": the largest visible one.
-        encoding: of a file of text, such as "cp1250"; "": it is found.
-        site: the file, beside the table or in a folder above it, in which its owner describes columns.
-        categories: those of some columns, by name, if they are known: with differential privacy, the names of rare ones
-            leave no site of a federation. None: the data have them.
-        features: how columns become inputs and, the last one, the target; (): decided by the data, and stored with the
-            run.
+        sheet: the workbook sheet to read; "": the largest visible one.
+        encoding: the encoding of a text file, such as "cp1250"; "": it is detected.
+        site: the name of the file, in the table's folder or above it, in which the table's owner describes columns.
+        categories: the known categories of some columns, by column name; needed with differential privacy, where no
+            site of a federation discloses the names of rare ones. None: they are taken from the data.
+        features: the encoding of each input column and, last, of the target; (): derived from the data, and stored with
+            the run.
         predictors: the columns from which the target is predicted; None: all that a model can use.
         rows: the conditions that a row must meet, by column: a value, a list of values, or a table with `min`, `max`,
             `above`, `below`, `in`, `not` or `missing`.
@@ -103,8 +104,9 @@ def table(
         time: the column with the time until the event or censoring, or with the exposure of a count. It is never a
             predictor.
         event: the one of two classes that counts as the event; None: one like "yes", or else the second one.
-        threshold: the probability of the event from which on `predict` and `serve` decide for it; None: 0.5.
-        class_weights: the weights of classes in the loss, by name; or "balanced", by which all classes count alike.
+        threshold: the probability at or above which `predict` and `serve` predict the event; None: 0.5.
+        class_weights: the weights of classes in the loss, by name; or "balanced", which gives all classes the same
+            total weight.
         split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
             recipe's.
         preprocessing: "0.3" splits rows and limits the inputs of a linear model as that version did, for a federation
@@ -187,7 +189,8 @@ def shares(
     site: str,
     **others: Any,
 ) -> tuple[ByName[Column], str]:
-    """Return the columns that the sites of a federation encode alike, and the target.
+    """Return this site's predictor and target columns, on whose encoding a federation must agree, and the target's
+    name.
 
     They hold the rows that meet the recipe's conditions and have a target, including those that become test rows.
     """
@@ -220,9 +223,9 @@ def _build_roles(
 def _require_settings(
     roles: Roles, features: Sequence[Feature], test: float, threshold: float | None, class_weights: object
 ) -> None:
-    """Refuse settings that are out of range, or contradict the recipe's `features`."""
+    """Raise `RecipeError` if a setting is out of range, or contradicts the recipe's `features`."""
     if not 0 <= test < 1:
-        raise RecipeError(f"`test` is a share of the samples between 0 and 1; got {test}", "test = 0.2")
+        raise RecipeError(f"`test` must be a fraction between 0 and 1; got {test}", "test = 0.2")
     if threshold is not None and not 0 < threshold < 1:
         raise RecipeError(f"`threshold` is a probability between 0 and 1; got {threshold}", "threshold = 0.2")
     names = [each.name for each in features[:-1]]
@@ -232,13 +235,13 @@ def _require_settings(
         raise RecipeError(f"`features` has `{others[0]}`, which `predictors` lacks", "leave out one of the settings")
     if features and features[-1].categories and class_weights == "balanced":
         raise RecipeError(
-            'with `features`, no rows are counted, which class_weights = "balanced" needs',
+            'class_weights = "balanced" needs row counts, but with `features` no rows are counted',
             "write the weights by name, such as class_weights = {yes = 5}",
         )
 
 
 def _weigh_classes(task: Task, loaded: Loaded, weights: Literal["balanced"] | Mapping[str, float]) -> Task:
-    """Return a task whose loss weighs the classes."""
+    """Return the task with a class-weighted cross-entropy loss."""
     target = loaded.features[-1]
     named = balance_classes(target, loaded.class_counts) if isinstance(weights, str) else weights
     listed, note = list_class_weights(target, named)

@@ -61,19 +61,19 @@ def text(
     """Classify texts.
 
     Args:
-        recipe_folder: where a model of your own is looked for.
+        recipe_folder: the folder in which a model of your own is looked up.
         file: a table with a text in each row, below the data folder; (): the texts are files.
         column: the table's column with the texts.
         target: the table's column with the classes.
-        folder: with a folder of `.txt` files for each class, if there is no table.
-        test_file: a table for the test; (): a share of the texts is for the test.
-        test: this share.
-        length: tokens of a text, at most; longer ones are cut off.
+        folder: a folder with a subfolder of `.txt` files for each class, used if there is no table.
+        test_file: a table with the test texts; (): a fraction of the texts is held out.
+        test: the fraction of the texts that is held out for testing, if there is no `test_file`.
+        length: maximum number of tokens of a text; longer texts are truncated.
         model: "words"; a pretrained one of `transformers`, such as "distilbert/distilbert-base-uncased"; or your own
             function: "net.py:Net" is called with the number of different tokens, and that of classes.
-        width: of the vectors of "words".
-        classes: the names of all classes; (): those that the data have. With them, a site of a federation may lack
-            some, and its server needs no data.
+        width: the embedding size of the model "words".
+        classes: the names of all classes; (): the classes found in the data. With this list, a site of a federation may
+            lack some classes, and the server needs no data.
         features: the classes as a run stores them; (): they follow from `classes`, or from the data.
 
     Returns:
@@ -135,7 +135,7 @@ def _read_new_rows(
     length: int,
     path: Path,
 ) -> NewRows:
-    """Read the texts of a table for which a trained model predicts, with their keys."""
+    """Read and tokenize a table's texts for prediction by a trained model, with their keys."""
     folder, trained_on = (data, file) if data else (path.parent, ())
     rows = read_rows(path.parent, path.name, new_for=folder, needed={column: "text"}, trained_on=trained_on)
     texts = rows.columns[column]
@@ -148,7 +148,7 @@ def _read_new_rows(
 
 
 class _Texts(NamedTuple):
-    """Texts, the name of each one's class, and what was assumed or left out."""
+    """Texts with their class names, and notes on what was assumed or left out."""
 
     texts: Sequence[str | None]
     labels: Column
@@ -156,7 +156,7 @@ class _Texts(NamedTuple):
 
 
 def _in_table(data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None) -> _Texts:
-    """Return the texts of a table's column."""
+    """Read labelled texts from two columns of a table."""
     rows = read_rows(data, file, texts=[column])
     if known is not None:
         rows.columns[rows.columns.spelt(target)] = rows.columns[target].with_categories(known.categories)
@@ -164,7 +164,7 @@ def _in_table(data: Path | None, file: str | Sequence[str], column: str, target:
 
 
 def _in_files(data: Path | None, folder: str) -> _Texts:
-    """Return the texts of files, in UTF-8 or else Windows-1252."""
+    """Read labelled texts from `.txt` files in a folder per class, as UTF-8 or else Windows-1252."""
     files, texts = in_folders(data, folder, (".txt",)), list[str]()
     for path in files.paths:
         with open_file(path) as file:
@@ -177,19 +177,21 @@ def _in_files(data: Path | None, folder: str) -> _Texts:
 
 
 def words(text: str) -> list[int]:
-    """Return the numbers of a text's words and pairs of words, from 1; several can share a number."""
+    """Return hashed token ids, from 1 on, for a text's words and word pairs; ids may collide."""
     found = _WORD.findall(unicodedata.normalize("NFC", text.lower()))  # macOS writes accents as letters of their own
     pairs = (" ".join(pair) for pair in pairwise(found))
     return [1 + zlib.crc32(each.encode()) % (_ROWS - 1) for each in (*found, *pairs)]
 
 
 def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[int]], int]:
-    """Return how a pretrained model cuts a text into tokens, and the token that fills up short ones."""
+    """Return a pretrained model's tokenizing function, which truncates to `length`, and its padding token."""
     from quorate.tasks.models.pretrained import tokenizer
 
     made = tokenizer(model)
     if made.pad_token_id is None:
-        raise RecipeError(f"`{model}` has no padding, so that it can't classify texts", "name an encoder, such as BERT")
+        raise RecipeError(
+            f"`{model}` has no padding token, so it can't classify texts", "name an encoder, such as BERT"
+        )
     return lambda text: list(made(text, truncation=True, max_length=length)["input_ids"]), int(made.pad_token_id)
 
 
@@ -201,7 +203,7 @@ def _encoded(
     length: int,
     exact: bool = False,
 ) -> Tensor:
-    """Return the tokens (n, length) of some texts; fewer than `length` if all are shorter, and it is not exact.
+    """Tokenize the texts at `places`, and pad them to (n, `length`) if `exact`, else to the longest text's length.
 
     Raises:
         DataError: if they take too much memory.
@@ -227,7 +229,7 @@ class Words(nn.Module):
         nn.init.normal_(self.vectors.weight, std=0.1)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the logits of texts, whose tokens 0 don't count."""
+        """Return the logits of texts, ignoring the padding token 0."""
         counted = (x != 0).unsqueeze(-1).float()
         return self.classes((self.vectors(x) * counted).sum(dim=1) / counted.sum(dim=1).clamp(min=1))  # type: ignore[no-any-return]
 

@@ -57,17 +57,17 @@ class Embedding(nn.Module):
         return vectors
 
     def keep_share(self, share: Share) -> None:
-        """Keep the vectors of some characters; the first worker adds those of positions."""
+        """Keep this worker's shard of the character embedding; only the first worker adds the position embedding."""
         assert isinstance(self.characters, nn.Embedding)
         self.characters = RowsOfEmbedding(self.characters, share)
         self.positions = self.positions if share.is_first else None
 
 
 class Attention(nn.Module):
-    """x + causal self-attention of the normalised x, (n, length, width).
+    """A pre-norm residual block of causal self-attention, (n, length, width) -> (n, length, width).
 
     Args:
-        scale: of the initial weights of the output.
+        scale: factor on the standard deviation of the output projection's initial weights.
     """
 
     def __init__(self, width: int, heads: int, dropout: float, scale: float) -> None:
@@ -84,11 +84,12 @@ class Attention(nn.Module):
         sees: Tensor | None = None,
         attend: Callable[[Tensor, Tensor, Tensor], Tensor] | None = None,
     ) -> Tensor:
-        """Return x with what each position finds in others.
+        """Return x plus the self-attention of the normalised x.
 
         Args:
-            sees: (n, length, length), whether a row's position sees a column's; None: it sees those before it.
-            attend: for n = 1, computes that instead, of queries, keys and values (heads, length, width / heads).
+            sees: (n, length, length), the attention mask: whether a row's position attends to a column's; None: causal.
+            attend: a function that replaces the attention computation for n = 1; it takes queries, keys and values
+                (heads, length, width / heads).
         """
         of_heads = self.inputs(self.norm(x)).unflatten(-1, (3, len(self.own_heads), -1)).transpose(-4, -2)
         query, key, value = of_heads.unbind(-3)  # (n, heads, length, width / heads)
@@ -105,7 +106,7 @@ class Attention(nn.Module):
         return x + change if self.adds_x else change
 
     def keep_share(self, share: Share) -> None:
-        """Keep some heads."""
+        """Keep only this worker's attention heads."""
         width, own = self.output.in_features, share.of(self.heads)
         inner = range(own.start * width // self.heads, own.stop * width // self.heads)
         keep_outputs(self.inputs, *(range(at + inner.start, at + inner.stop) for at in (0, width, 2 * width)))
@@ -114,7 +115,9 @@ class Attention(nn.Module):
 
 
 class FeedForward(nn.Module):
-    """x + a network of one hidden layer, four times as wide, of the normalised x, (n, length, width)."""
+    """A pre-norm residual MLP block with a hidden layer four times as wide, (n, length, width) -> (n, length,
+    width).
+    """
 
     def __init__(self, width: int, dropout: float, scale: float) -> None:
         super().__init__()
@@ -128,7 +131,7 @@ class FeedForward(nn.Module):
         return x + change if self.adds_x else change
 
     def keep_share(self, share: Share) -> None:
-        """Keep some hidden units."""
+        """Keep only this worker's hidden units."""
         own = share.of(self.hidden.out_features)
         keep_outputs(self.hidden, own)
         keep_inputs(self.output, share, own)
@@ -147,13 +150,14 @@ class Head(nn.Linear):
         return functional.pad(super().forward(x), self.others).transpose(-1, -2)
 
     def keep_share(self, share: Share) -> None:
-        """Keep the logits of some characters; those of the others are 0."""
+        """Keep only this worker's characters; the logits of the others are 0."""
         own, characters = share.of(self.out_features), self.out_features
         keep_outputs(self, own)
         self.others = own.start, characters - own.stop
 
 
 def _initialise(layer: Attention | FeedForward, deviation: float, scale: float) -> None:
+    """Initialise a block's linear layers with normal weights and zero biases; `scale` applies to its output layer."""
     for each in layer.children():
         if isinstance(each, nn.Linear):
             nn.init.normal_(each.weight, std=deviation * (scale if each is layer.output else 1))
@@ -176,15 +180,15 @@ def tiny_gpt(
 
     Args:
         data: the data folder.
-        file: inside the data folder; see `shakespeare`, which has the same sequences.
-        layers: each is two units, attention and a feed-forward network.
-        width: length of the vectors between layers.
-        heads: of each attention; a divisor of `width`.
+        file: path of the play's text, relative to the data folder; see `shakespeare`, which has the same sequences.
+        layers: number of layers; each is two units, attention and a feed-forward network.
+        width: the hidden size.
+        heads: number of attention heads; a divisor of `width`.
         length: characters per sequence.
-        dropout: the share of numbers that are set to 0 in training, from 0 to below 1.
-        tied: the head uses the embedding of characters.
-        test_sequences: test on so many sequences, evenly spread over the speakers; None: all. In a pipeline, these
-            travel through all stages for each evaluation.
+        dropout: the dropout probability, from 0 to below 1.
+        tied: whether the output head shares its weights with the character embedding.
+        test_sequences: number of test sequences, evenly spread over the speakers; None: all. In a pipeline, they pass
+            through all stages for each evaluation.
 
     Returns:
         A task with the data and metrics of `shakespeare`. Its model can be divided among workers.
@@ -224,7 +228,7 @@ def tiny_gpt(
 
 
 def _spread(data: Data, number: int) -> Data:
-    """Return so many samples, evenly spread over the data."""
+    """Return `number` samples, evenly spaced over the data."""
     if not 1 <= number <= len(data):
         raise RecipeError(
             f"`test_sequences` is a whole number from 1 to {len(data)}; got {number}",

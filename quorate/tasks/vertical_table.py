@@ -1,4 +1,4 @@
-"""A table of your own whose columns lie with several parties: predict a class from the columns of all of them.
+"""Your own table with its columns spread over several parties: predict a class from the columns of all of them.
 
 Each party has a file with its columns and a key, by which the rows are matched. To try it, one file can be divided.
 Files are read as those of the task `table`: `quorate data FILE` shows how, and writes `site.toml` to correct it.
@@ -33,7 +33,7 @@ from quorate.tasks.vertical.binned import BinnedColumns
 from quorate.tasks.vertical.encoding import Encoding, encoding_of
 
 PARTY = "{party}"
-"""What stands for a party's name in the name of its file."""
+"""The placeholder for a party's name in a file name."""
 
 
 def vertical_table(
@@ -60,17 +60,17 @@ def vertical_table(
         label: the column with the classes.
         key: the column that identifies a row; each party has it. None: all columns are in one file.
         data: the data folder.
-        file: the table of each party, below its data folder; {party} stands for its name, and "{party}.*" for a file of
-            any format. Without it, one file has all columns.
+        file: each party's table, below its data folder; {party} is replaced by the party's name, and "{party}.*"
+            matches a file of any format. Without {party}, one file has all columns.
         header: the names of all columns, in their order, if the file has none.
         text: columns whose numbers are codes, such as postal codes.
         classes: number of different labels.
-        test: share of the rows that is kept for the evaluation.
+        test: the fraction of the rows that is held out for evaluation.
         bins: number of inputs into which each column is encoded.
-        hidden: outputs of each party's layer, which it sends, and units of the layer above.
-        sheet: of a workbook; "": the largest visible one.
-        encoding: of a file of text, such as "cp1250"; "": it is found.
-        site: the file, beside a table or in a folder above it, in which its owner describes columns.
+        hidden: the width of each party's layer, whose outputs it sends, and of the hidden layer on top.
+        sheet: the workbook sheet to read; "": the largest visible one.
+        encoding: the encoding of a text file, such as "cp1250"; "": it is detected.
+        site: the name of the file, in a table's folder or above it, in which the table's owner describes columns.
 
     Returns:
         A task with x (n, bins * columns), float32, and y (n,), int64: the place of the label among all, sorted.
@@ -84,13 +84,14 @@ def vertical_table(
         raise RecipeError(
             "`classes` is at least 2, `test` from 0 to below 1, `bins` from 1 to 1024, `hidden` at least 1; got"
             f" {classes}, {test:g}, {bins}, {hidden}",
-            "leave them out for the usual ones",
+            "leave them out to use the defaults",
         )
     first, encodings, labels = next(iter(columns)), dict[str, dict[str, Encoding]](), list[str]()
     notes = list[str]()  # which reading extends
 
     @use_old_reading(is_old_reading())
     def read(party: str) -> PartyTable:
+        """Read a party's file, fit the encodings of its columns, and return its `PartyTable`."""
         (path,) = _files(data, file, party)
         needed: dict[str, Kind | None] = {name: "text" if name in (text or ()) else None for name in columns[party]}
         needed |= ({label: None} if party == first else {}) | ({} if key is None else {key: "key"})
@@ -153,7 +154,7 @@ def vertical_table(
 
 
 def _inputs(encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:
-    """Return the inputs (n, bins * columns) of one party."""
+    """Encode one party's columns as binned inputs (n, bins * columns)."""
     return BinnedColumns.of([encoding(columns[name]) for name, encoding in encodings.items()], rows, bins)
 
 
@@ -167,7 +168,7 @@ def _parties(
     text: Sequence[str] | None,
     **_: Any,
 ) -> dict[str, str]:
-    """Return what each party has, in words; see `quorate.runs.recipe.builders.parties_of`."""
+    """Return a description of each party's columns and file; see `quorate.runs.recipe.builders.parties_of`."""
     _require_possible(columns, label, key, file, header or (), text or ())
     found = dict[str, str]()
     for party, own in columns.items():
@@ -187,6 +188,7 @@ def _require_possible(
     header: Sequence[str],
     text: Sequence[str],
 ) -> None:
+    """Raise `RecipeError` if the settings for columns, label, key, file, header and text contradict each other."""
     if not any(columns.values()):
         raise RecipeError("`columns` names no column", '[task.columns]\nbank = ["age", "balance"]\nshop = ["orders"]')
     if (key is None) == (PARTY in file):
@@ -206,13 +208,13 @@ def _require_possible(
                 raise RecipeError(f"`{party}` has the column `{name}` twice", "leave one out")
     known = {name for own in columns.values() for name in own}
     if unknown := set(text) - known:
-        raise RecipeError(f"`text` names `{min(unknown)}`, which is a column of no party", "leave it out")
+        raise RecipeError(f"`text` names `{min(unknown)}`, which is not a column of any party", "leave it out")
     if header and (missing := (known | {label}) - set(header)):
         raise RecipeError(f"`header` lacks the column `{min(missing)}`", "the names of all columns, in their order")
 
 
 def _files(data: Path | None, file: str, party: str) -> list[Path]:
-    """Return the file of a party.
+    """Return the path of a party's file, as a list of one.
 
     Raises:
         DataError: if there is none, or several.
@@ -240,10 +242,10 @@ def _here(columns: Mapping[str, Sequence[str]], data: Path | None, file: str) ->
 
 
 def _classes(table: Table, column: Column, classes: int) -> list[str]:
-    """Return the labels, sorted; the place of each is its class.
+    """Return the distinct labels, sorted, so that each one's index is its class.
 
     Raises:
-        DataError: if a label is missing, or there are not so many different ones.
+        DataError: if a label is missing, or the number of distinct labels is not `classes`.
     """
     texts = as_text(column)
     if texts.null_count():

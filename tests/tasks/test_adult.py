@@ -69,7 +69,7 @@ def test_incomes_are_learned(hidden, parameters, folder):
 
 @pytest.mark.parametrize("hidden", [-1, 2**20])
 def test_refuses_numbers_out_of_range(hidden, folder):
-    with pytest.raises(RecipeError, match="hidden is a whole number from 0 to 65536"):
+    with pytest.raises(RecipeError, match="`hidden` must be an integer from 0 to 65536"):
         adult(data=folder, hidden=hidden)
 
 

@@ -88,7 +88,7 @@ def test_resnet_keeps_half_and_a_quarter_of_the_places(tmp_path):
 def test_refuses_a_width_that_cannot_be_grouped(width, tmp_path):
     with pytest.raises(RecipeError) as error:
         cifar10(data=tmp_path, model="resnet", width=width)
-    assert str(error.value) == f"width is a multiple of 4 from 4 to 1024; got {width}\nhint: width = 16"
+    assert str(error.value) == f"`width` must be a multiple of 4 from 4 to 1024; got {width}\nhint: width = 16"
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,7 @@ def test_metrics_are_the_definitions():
     [
         ({"bits": 23}, "a table has 2**bits rows, with `bits` from 1 to 22; got 23"),
         ({"factors": 0}, "`factors` is the length of a row's factor vector, at least 1; got 0"),
-        ({"bits": 22, "factors": 256}, "2**22 rows of 257 numbers take more than 4294967296 bytes"),
+        ({"bits": 22, "factors": 256}, "2**22 rows of 257 values take more than 4294967296 bytes"),
         ({"l2": -1.0}, "`l2` is the weight of |parameters|^2 / 2, at least 0; got -1.0"),
     ],
 )
@@ -119,7 +119,7 @@ def test_refuses_test_rows_of_another_kind(folder):
     (folder / "b.txt").write_text("0 0:1 10:1\n1 0:1 10:1\n")
     with pytest.raises(DataError) as error:
         clicks(data=folder, test_file="b.txt", **SMALL)
-    assert error.value.problem == "`a.txt` has 3 features a row, but `b.txt` has 2"
+    assert error.value.problem == "`a.txt` has 3 features per row, but `b.txt` has 2"
 
 
 def test_a_missing_file_is_named(tmp_path):

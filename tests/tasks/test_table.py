@@ -36,7 +36,9 @@ def test_a_table_is_learnt_from_its_file(folder):
     run = quorate.run(recipe, data=folder, out=folder / "run")
     assert run.result["accuracy"] > 0.9
     (folder / "site0.csv").write_text((folder / "site0.csv").read_text().replace("yes", "si"))
-    with pytest.raises(DataError, match="none of the classes `no`, `yes`"):  # the run keeps how its columns were read
+    with pytest.raises(
+        DataError, match="not one of the classes `no`, `yes`"
+    ):  # the run keeps how its columns were read
         final_model.load(run.folder)
 
 
@@ -156,7 +158,7 @@ def test_new_rows_note_values_that_the_model_does_not_know(folder):
     assert task.read_rows(folder / "new.csv").notes == [
         "`age`: the training median replaces missing values in 1 of 3 rows",
         "`ward`: unknown categories in 1 of 3 rows: `c`",
-        "no measures: only 2 of 3 rows have `sick`",
+        "no metrics: only 2 of 3 rows have `sick`",
     ]
     assert not task.read_rows(folder / "site1.csv").notes
     (folder / "new.csv").write_text("age,ward\n30,\n60,\n")

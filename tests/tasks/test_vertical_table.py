@@ -108,7 +108,7 @@ def test_a_file_without_a_header_may_begin_with_texts(tmp_path):
         ({"columns": {"bank": ["age"], "shop": []}}, "`shop` has no columns"),
         ({"columns": {}}, "`columns` names no column"),
         ({"columns": {"bank": ["age", "age"]}}, "`bank` has the column `age` twice"),
-        ({"text": ("zip",)}, "`text` names `zip`, which is a column of no party"),
+        ({"text": ("zip",)}, "`text` names `zip`, which is not a column of any party"),
         ({"header": ("age", "good")}, "`header` lacks the column `city`"),
         ({"bins": 0}, "`bins` from 1 to 1024"),
     ],
@@ -152,8 +152,8 @@ def test_the_summary_names_each_party_s_columns_and_what_is_sent():
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"workers": 8}, "the task has 2 parties, bank, shop, but the run 8 workers\nhint: workers = 2"),
-        ({"task": {"name": "digits"}}, "the columns of task `digits` can't lie with several parties"),
+        ({"workers": 8}, "the task has 2 parties (bank, shop), but the run has 8 workers\nhint: workers = 2"),
+        ({"task": {"name": "digits"}}, "the columns of task `digits` can't be split among several parties"),
         ({"early_stopping": {"metric": "accuracy"}}, "keeps the best parameters of rank 0"),
         ({"task": {"name": "vertical_table", **GIVEN, "key": 7}}, r"\[task\] `key`"),
     ],

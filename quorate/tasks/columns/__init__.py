@@ -1,7 +1,7 @@
-"""Tables as people have them: files of text, workbooks and Parquet, whose columns are read as what they hold.
+"""Reads real-world tables (text files, workbooks and Parquet), and infers the type of each column.
 
-`read` returns the cells of a file, without titles and totals. `kinds` decides over all rows what a column holds. Both
-refuse what could mean two things, and name the row, the column and what to write. `encoding` makes inputs of a model.
+`read` returns the cells of a file, without titles and totals. `kinds` infers a column's type from all of its rows. Both
+reject ambiguous input, and name the row, the column and the fix. `encoding` converts columns to model inputs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MISSING = (
     r"(?i)^(?:|\?|\.|-{1,2}|\u2013|\u2014|nan|nat|null|none|nil|<na>|n/?a|n\. ?a\.|k\. ?a\."
     r"|#(?:n/?a|null!|div/0!|value!|ref!|name\?|num!))$"
 )
-"""A pattern of how people and programs write a missing value."""
+"""A regular expression for the common ways to write a missing value."""
 UNCOMPUTED = "(formula without a value)"
 """The text of a cell whose formula no spreadsheet program has computed."""
 
@@ -32,10 +32,10 @@ T = TypeVar("T")
 
 
 class ByName(dict[str, T]):
-    """Columns by their names, of which capitals, blanks and punctuation don't count: `Age (years)` is `age_years`."""
+    """A dict of columns whose lookup ignores case, spaces and punctuation: `Age (years)` matches `age_years`."""
 
     def spelt(self, name: str) -> str:
-        """Return how a column's name is written here.
+        """Return the column name that matches `name`, spelled as it is in the table.
 
         Raises:
             DataError: if there is no such column, or several are as similar.
@@ -55,11 +55,12 @@ class ByName(dict[str, T]):
         return found[0]
 
     def has(self, name: str) -> bool:
-        """Return whether there is one such column."""
+        """Return whether exactly one column matches the name."""
         found = self._find(name)
         return len(found) == 1 and bool(found[0])
 
     def _find(self, name: str) -> list[str]:
+        """Return the name itself if it is a key, otherwise all keys that match it after normalization."""
         return [name] if super().__contains__(name) else [each for each in self if normal(each) == normal(name)]
 
     def __missing__(self, name: str) -> T:
@@ -73,8 +74,8 @@ class Cells:
     Args:
         text: (n,), strings, or an Enum of them if many are equal; null where a cell is empty, a number or a date.
         numbers: (n,), the cells that a file stores as numbers; null elsewhere, and None for files of text.
-        dates: (n,), the cells that a file stores as dates, in days since 1970; the same.
-        markers: (n,), the cells that were taken for missing values by `MISSING`; null elsewhere, and None without any.
+        dates: (n,), the cells that a file stores as dates, in days since 1970; null elsewhere, and None for text files.
+        markers: (n,), the original text of cells that matched `MISSING`; null elsewhere, and None if there are none.
     """
 
     text: pl.Series
@@ -86,26 +87,26 @@ class Cells:
         return len(self.text)
 
     def present(self) -> pl.Series:
-        """Return whether each cell holds something, (n,)."""
+        """Return a mask (n,) of the cells that are not empty."""
         found = self.text.is_not_null()
         for each in (self.numbers, self.dates):
             found = found if each is None else found | each.is_not_null()
         return found
 
     def take(self, rows: pl.Series) -> Cells:
-        """Return the cells of some rows."""
+        """Return the cells at the given row indices."""
         others = (self.numbers, self.dates, self.markers)
         return Cells(self.text.gather(rows), *(None if each is None else each.gather(rows) for each in others))
 
     def without(self, missing: pl.Series) -> Cells:
-        """Return the cells of which some, (n,), are missing."""
+        """Return a copy in which the cells selected by the mask `missing` (n,) are null."""
         others = (self.numbers, self.dates, self.markers)
         return Cells(
             self.text.set(missing, None), *(None if each is None else each.set(missing, None) for each in others)
         )
 
     def with_categories(self, markers: Collection[str]) -> Cells:
-        """Return the cells with some markers of missing values as texts again."""
+        """Return a copy in which the given missing-value markers, such as "None", are restored as ordinary text."""
         if self.markers is None or not markers:
             return self
         texts = self.markers.set(~self.markers.is_in(list(markers)).fill_null(False), None)
@@ -126,15 +127,16 @@ class Cells:
 
 @dataclass(frozen=True)
 class Table:
-    """The rows of a file below its header, with everything that was assumed to find them.
+    """The rows of a file below its header, with notes on the assumptions made while reading them.
 
     Args:
-        path: of the file.
-        columns: by the names in the header.
-        place: the number of row i in the file, counted from 1 as editors and spreadsheets show it.
-        point: the decimal mark that follows from the form of the file; "": either.
+        path: path of the file.
+        columns: the cells of each column, by its name in the header.
+        place: function from a row index to the row's number in the file, counted from 1 as editors and spreadsheets
+            show it.
+        point: the decimal mark implied by the file's format; "" if it may be either.
         notes: what was left out or assumed, as sentences without a full stop.
-        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
     """
 
     path: Path

@@ -1,4 +1,4 @@
-"""Tells texts that begin with digits and are no quantities from numbers with units."""
+"""Distinguishes codes that begin with digits, such as postcodes, from numbers with units."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ _UNIT = re.compile(
 
 
 def has_codes(text: pl.Series, few: int) -> bool:
-    """Return whether texts are postcodes, or keys such as 1001X, of which more than a few are different and as long."""
+    """Return whether the texts are codes: any has a leading zero, or all are IDs such as 1001X. IDs must be unique, of
+    equal length, and more than `few` in number.
+    """
     known = text.drop_nulls().cast(pl.String)
     if known.str.contains(r"^0\d").any():
         return True
@@ -29,7 +31,7 @@ def has_codes(text: pl.Series, few: int) -> bool:
 
 
 def is_singular_and_plural(units: Collection[str]) -> bool:
-    """Return whether units are one word in its two forms, such as `day` and `days`; `m` and `ms` are two units."""
+    """Return whether the units are one word's singular and plural, such as `day` and `days`, unlike `m` and `ms`."""
     word = min(units, key=len)
     is_word = word.isalpha() and (word in ("yr", "hr", "wk", "mo", "lb") or (len(word) > 2 and word[1:].islower()))
     return is_word and set(units) in (

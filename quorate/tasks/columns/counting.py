@@ -1,8 +1,8 @@
-"""The numbers of rows that all sites of a federation have together, as a task: one step of training adds them up.
+"""Sums row counts over all sites of a federation, expressed as a task that needs one training step.
 
-The loss is minus the model's output, and this is linear in the parameters. So a step of gradient descent with the
-learning rate 1 turns parameters that are 0 into the mean of the inputs: a site's counts. Averaging the models of all
-sites gives their mean, and is protected as every other update.
+The loss is minus the model's output, which is linear in the parameters. So one step of gradient descent with learning
+rate 1 turns zero parameters into the mean of the inputs: a site's counts. Averaging the models of all sites gives the
+mean counts, with the same protection as any other update.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import SharedColumn, counts, features
 
 SHARES = "shares"
-"""The function of a task's module that returns on which columns the sites of a federation agree, and the target."""
+"""The name of the function in a task's module that returns the columns on which sites must agree, and the target."""
 LARGEST = float(1 << 24)
-"""Rows in one range, at most."""
+"""The maximum count of rows in one histogram bin."""
 
 
 class Sum(nn.Module):
@@ -49,13 +49,13 @@ def row_counts(
     columns: Sequence[Mapping[str, Any]],
     protect: Callable[[np.ndarray], np.ndarray] | None = None,
 ) -> Task:
-    """Return the task that counts rows.
+    """Return a task whose single training step yields this site's row counts for the given columns.
 
     Args:
-        recipe_folder: of the recipe.
+        recipe_folder: the folder of the recipe.
         task: the [task] table whose data are counted.
-        columns: what is counted; see `quorate.tasks.columns.shared.SharedColumn`.
-        protect: adds noise to the counts, before anything else uses them.
+        columns: the columns to count, with their bins; see `quorate.tasks.columns.shared.SharedColumn`.
+        protect: function that adds noise to the counts before anything else uses them.
     """
     agreed = [SharedColumn.model_validate(each) for each in columns]
     size = sum(each.size for each in agreed)
@@ -73,11 +73,11 @@ def row_counts(
 
 
 def settled(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> dict[str, Any]:
-    """Return the settings of a task that follow from the data of all sites.
+    """Derive the task settings `features` and `l2` from the row counts of all sites.
 
     Args:
-        total: the counts of all sites.
-        deviation: standard deviation of their noise.
+        total: the counts summed over all sites.
+        deviation: standard deviation of the noise in the counts.
     """
     from quorate.tasks.table import WEIGHT_DECAY
 
@@ -86,13 +86,13 @@ def settled(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float 
 
 
 def shares(task: Mapping[str, Any], folder: Path) -> bool:
-    """Return whether a [task] takes something from the data of all sites that is not settled yet."""
+    """Return whether a [task] still needs counts from all sites to determine its `features`."""
     module = sys.modules[registry.find("task", task["name"], folder).__module__]
     return hasattr(module, SHARES) and not task.get("features")
 
 
 def own_columns(task: Mapping[str, Any], folder: Path, data: Path | None) -> tuple[ByName[Column], str]:
-    """Return the columns of this site's data, and the name of the target.
+    """Read this site's local data, and return its columns and the name of the target column.
 
     Raises:
         QuorateError: if they can't be read.

@@ -1,6 +1,7 @@
-"""Tables in files of text, whose cells are separated by commas, semicolons, tabs or bars.
+"""Reads delimited text files, whose cells are separated by commas, semicolons, tabs or vertical bars.
 
-Polars reads all cells as text. What it refuses, such as a lone quotation mark in a cell, is read by Python's `csv`.
+Polars reads all cells as text. Files that it rejects, e.g. for a lone quotation mark in a cell, are read by Python's
+`csv`.
 """
 
 from __future__ import annotations
@@ -32,14 +33,16 @@ _LETTERS = re.compile(r"\w*[^\W\x00-\x7f]\w*")
 
 
 def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) -> Table:
-    """Read a file of text, which may be compressed by gzip.
+    """Read a table from a delimited text file, which may be gzip-compressed.
 
     Args:
-        encoding: of the file; "": by its byte-order mark, or UTF-8, or else Windows-1252, which is noted.
-        names: of all columns, if there may be no header.
+        encoding: the file's text encoding; "": detect it from the byte-order mark, or try UTF-8 and then Windows-1252
+            (with a note).
+        names: the names of all columns, for a file that may have no header.
 
     Raises:
-        DataError: if it can't be read, is no table, is beyond the limits, or has a row with more cells than its header.
+        DataError: if the file can't be read, holds no table, exceeds the limits, or has a row with more cells than its
+            header.
     """
     lines = count_lines(path)
     found, notes = _encoding(path, encoding)
@@ -72,6 +75,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         notes.append(f"left out the {header.row} lines above the header")
 
     def place(row: int) -> int:
+        """Return the 1-based line in the file at which the table's row `row` begins; 0 if there is no such row."""
         rows = _rows(path, _text(path, found), separator)
         return next((line for line, _ in islice(rows, begin + row, None)), 0)
 
@@ -87,13 +91,13 @@ def _long_header(path: Path) -> DataError:
 
 
 def _count_columns(start: str) -> int:
-    """Return the largest number of cells among the first lines, by any separator, if none has quotation marks."""
+    """Return the largest number of cells in any of the first lines without quotation marks, trying all separators."""
     lines = [line for line in start.split("\n", SAMPLE)[:SAMPLE] if '"' not in line]
     return 1 + max((line.count(each) for line in lines for each in SEPARATORS), default=0)
 
 
 def count_lines(path: Path) -> int:
-    """Return the number of lines of a table's file, and check its sizes on the way.
+    """Count the lines of a table file, while checking its format and the size limits.
 
     Raises:
         DataError: if the file is of another format, or beyond the limits.
@@ -118,13 +122,13 @@ def count_lines(path: Path) -> int:
 
 
 def require_rows(path: Path, lines: int, columns: int, separator: str, encoding: str) -> None:
-    """Refuse a table that would take too much memory once its short rows are padded, before it is built.
+    """Check, before a table is built, that it fits the memory limits once its short rows are padded.
 
     Args:
         lines: the result of `count_lines`.
 
     Raises:
-        DataError: with the limit.
+        DataError: if the table exceeds a limit.
     """
     if lines > (most := limits.most_rows(path, columns)) and _has_quotes(path):  # cells may hold line breaks
         with open_content(path) as file, suppress(csv.Error):
@@ -144,7 +148,7 @@ def _has_quotes(path: Path) -> bool:
 
 
 def _text(path: Path, encoding: str, most: int = -1) -> str:
-    """Return the first characters of a file, or all; line ends are those of Unix."""
+    """Return the first `most` characters of a file (all if -1), with line endings converted to Unix style."""
     with open_content(path) as file:
         text = io.TextIOWrapper(file, encoding, newline=None)
         found = text.read(most)
@@ -153,7 +157,7 @@ def _text(path: Path, encoding: str, most: int = -1) -> str:
 
 
 def _rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows of a text, each with the number of its first line."""
+    """Parse delimited text, and yield (number of the first line, cells) for each row."""
     begin, reader = 1, csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True)
     try:
         for row in reader:
@@ -185,7 +189,7 @@ def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
 
 
 def _separator(start: str) -> str:
-    """Return the character that separates cells; a table of one column has none, and any will do."""
+    """Detect the cell separator from the start of a file; a single-column table gets the default one."""
     sample = "".join(start.splitlines(keepends=True)[:SAMPLE]).replace("\0", "")
     if not any(each in sample for each in SEPARATORS[1:]):
         return SEPARATORS[0]
@@ -194,7 +198,7 @@ def _separator(start: str) -> str:
 
 
 def _cells(path: Path, encoding: str, separator: str, width: int, skipped: int) -> pl.DataFrame | None:
-    """Return all cells as polars reads them; None if it refuses the file, or a row has too many."""
+    """Read all cells as text with polars; None if polars rejects the file, or a row has too many cells."""
     names = [str(place) for place in range(width + 1)]
     plain = encoding == "utf-8-sig"
     if plain:
@@ -218,7 +222,7 @@ def _cells(path: Path, encoding: str, separator: str, width: int, skipped: int) 
 
 
 def _one_by_one(path: Path, rows: Iterable[tuple[int, list[str]]], width: int) -> pl.DataFrame:
-    """Return all cells as Python's `csv` reads them.
+    """Build a data frame from rows parsed by Python's `csv`, padding short rows to `width` cells.
 
     Raises:
         DataError: if a row has too many cells.
@@ -228,7 +232,7 @@ def _one_by_one(path: Path, rows: Iterable[tuple[int, list[str]]], width: int) -
         if any(cell.strip() for cell in row[width:]):
             raise DataError(
                 f"`{path}`: line {line} has {len(row)} cells, but the table has {width} columns",
-                "write quotation marks around cells that hold the separator",
+                "put quotation marks around cells that contain the separator",
             )
         cells.append((row + [""] * width)[:width])
     return pl.DataFrame(cells, schema=dict.fromkeys(map(str, range(width)), pl.String), orient="row")

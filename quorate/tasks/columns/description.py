@@ -1,4 +1,4 @@
-"""What a table holds, in words: how each column was read, so that its owner can correct it."""
+"""Describes how each column of a table was interpreted, so that its owner can correct it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _SHOWN = 4  # categories or examples
 
 
 class Described(NamedTuple):
-    """A column in words.
+    """A human-readable summary of a column.
 
     Args:
-        values: range and median, categories with their shares, or examples.
+        values: range and median, categories with their percentages, or example values.
         missing: number of rows without a value.
     """
 
@@ -31,7 +31,7 @@ class Described(NamedTuple):
 
 
 def described(column: Column) -> Described:
-    """Describe a column."""
+    """Summarize a column's kind, typical values and number of missing values."""
     present = column.values.drop_nulls()
     missing, text = present.len(), ""
     if column.kind in ("number", "date") and len(present):
@@ -49,7 +49,7 @@ def described(column: Column) -> Described:
 
 
 def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) -> dict[str, Any]:
-    """Return the content of a file in which an owner describes columns: what was written, and how others were read."""
+    """Return the contents of a site's column settings file: the `known` settings, plus the inferred kinds and units."""
     found = {}
     for each in columns:
         own = known.get(each.name, ColumnSettings())
@@ -63,5 +63,5 @@ def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) ->
 
 
 def day(days: float) -> str:
-    """Return the date of a number of days since 1970."""
+    """Format a number of days since 1970 as an ISO date."""
     return (date(1970, 1, 1) + timedelta(days=int(days))).isoformat()

@@ -1,7 +1,7 @@
-"""How the columns of one site deviate from those of all others together, before they train a model on mistakes.
+"""Finds columns of one site that deviate from those of all other sites combined, to catch data errors before training.
 
-A site knows the counts of all sites, and subtracts its own. So it learns nothing about a single other one, if there are
-at least two of them.
+A site knows the counts summed over all sites, and subtracts its own. So it learns nothing about any single other site,
+provided there are at least two others.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from quorate.tasks.columns.shared import LEAST, SharedColumn, counts, parts, qua
 from quorate.tasks.data.description import OTHER_UNIT, Difference, other_unit
 
 LEAST_SITES = 3
-"""Two would show each other their own counts."""
+"""The minimum number of sites for a comparison; with two, each could derive the other's counts."""
 _LEAST_ROWS = 20  # that are compared
-_OFTEN = 0.05  # share of the rows with a category, from which on it is no exception
+_OFTEN = 0.05  # fraction of the rows from which a category counts as common
 _STRANGE = 0.2  # share of numbers that the others don't have at all
 _MISSING = 0.3  # difference of the shares of missing values
-_HEAP = 0.02  # share of the rows with one number far from all others, from which on it may be a code
+_HEAP = 0.02  # fraction of the rows from which a repeated outlier may be a code for a missing value
 _LARGE_HEAP = 0.3  # the same for any number, above the others' share
 _SHOWN = 5  # categories in a message
 
 
 def summed(agreed: Sequence[SharedColumn], total: np.ndarray) -> dict[str, Any]:
-    """Return the counts of all sites as they are sent to each: none of fewer than 5 rows, except 0.
+    """Return the total counts as they are sent to each site, with bins of fewer than 5 rows merged or set to 0.
 
     Args:
-        total: the counts of all sites.
+        total: the counts summed over all sites.
     """
     columns, found = list[SharedColumn](), list[float]()
     for each, own in parts(agreed, np.round(total)):
@@ -50,7 +50,7 @@ def summed(agreed: Sequence[SharedColumn], total: np.ndarray) -> dict[str, Any]:
 
 
 def mixed(sites: Iterable[Sequence[SharedColumn]]) -> dict[str, dict[str, int]]:
-    """Return how many sites have a column of each kind, for columns that are not of one kind everywhere."""
+    """For each column whose kind differs between sites, return the number of sites that have each kind."""
     found, names = dict[str, Counter[str]](), dict[str, str]()
     for each in chain.from_iterable(sites):
         if not each.edges:  # else the site's column is empty, and so of every kind
@@ -59,7 +59,7 @@ def mixed(sites: Iterable[Sequence[SharedColumn]]) -> dict[str, dict[str, int]]:
 
 
 def _joined(edges: Sequence[float], own: np.ndarray) -> tuple[tuple[float, ...], np.ndarray]:
-    """Join neighbouring ranges until each has enough rows, or none."""
+    """Merge neighbouring histogram bins until each has enough rows or none; return the new edges and counts."""
     kept, found, rows = list[float](), list[float](), 0.0
     for place, count in enumerate(own[:-1].tolist()):
         starts = count > 0 and rows == 0 and place > 0
@@ -77,12 +77,12 @@ def _joined(edges: Sequence[float], own: np.ndarray) -> tuple[tuple[float, ...],
 def deviations(
     columns: ByName[Column], summed: Mapping[str, Any], where: str, mixed: Mapping[str, Mapping[str, int]] | None = None
 ) -> list[Difference]:
-    """Return how a site's columns deviate strongly from those of the others.
+    """Return the ways in which a site's columns deviate strongly from those of the other sites.
 
     Args:
-        columns: the site's.
-        mixed: the columns that are left out, as they don't hold the same everywhere; see the function of that name.
-        summed: the counts of all sites, this one's included; see the function of that name.
+        columns: this site's columns.
+        mixed: the columns that are left out because their kind differs between sites; see `find_mixed_kind_columns`.
+        summed: the counts of all sites, including this one; see `suppress_small_counts`.
         where: the file in which the site describes its columns.
     """
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
@@ -101,7 +101,7 @@ def deviations(
 
 
 def list_suspect_columns(columns: ByName[Column], features: Sequence[Feature], where: str) -> list[Difference]:
-    """Return what a site can see without the others' counts: columns of one number, or with a code for a missing one.
+    """Return problems that a site can detect alone: constant columns, and sentinel numbers for missing values.
 
     Args:
         features: the columns on which the sites have agreed; each of them varies, or has missing values.
@@ -134,6 +134,7 @@ def _find_code(column: Column, numbers: np.ndarray, where: str) -> list[Differen
 
 
 def _describe_heap(column: Column, numbers: np.ndarray, value: float, more: str, where: str) -> Difference:
+    """Return a `Difference` reporting that one value fills all or suspiciously many rows of a column."""
     rows, text = int((numbers == value).sum()), day(value) if column.kind == "date" else f"{value:g}"
     is_constant = rows == len(numbers)
     return Difference(
@@ -146,7 +147,7 @@ def _describe_heap(column: Column, numbers: np.ndarray, value: float, more: str,
 
 
 def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Difference]:
-    """Compare what a column holds: `Ja` and `Nein` here may be the others' 1 and 0."""
+    """Report a column whose kind no other site shares, e.g. `Ja` and `Nein` where the others have 1 and 0."""
     if kinds.get(column.kind, 0) != 1:  # another site has the same
         return []
     own = as_text(column).drop_nulls().unique().sort().to_list()
@@ -164,7 +165,7 @@ def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Di
 def _numbers(
     column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
-    """Compare numbers or dates: their unit, heaps, their median, and numbers that the others don't have."""
+    """Yield how a number or date column differs from other sites': unit, repeated values, unknown values, median."""
     if min(mine[:-1].sum(), others[:-1].sum()) < _LEAST_ROWS:
         return
     name, numbers = agreed.name, column.values.drop_nulls().to_numpy()
@@ -172,7 +173,7 @@ def _numbers(
     least, their_low, their_middle, their_high, most = quantiles(agreed, others, [0.01, 0.25, 0.5, 0.75, 0.99])
     shown = [day(each) if agreed.kind == "date" else _rounded(each) for each in (middle, their_middle)]
     problem = f"your `{name}` has a median of {shown[0]}; the others' is {shown[1]}"
-    public = f"`{name}` has another scale"
+    public = f"`{name}` has a different scale"
     if agreed.kind == "number" and high > low and their_high > their_low:
         factor = other_unit((low, middle, high), (their_low, their_middle, their_high))
         if factor is not None:
@@ -188,7 +189,7 @@ def _numbers(
     else:
         is_heap = len(values) > FEW and rows.max() / len(numbers) - their_share >= _LARGE_HEAP
     if is_heap:
-        yield _describe_heap(column, numbers, mode, f"; the others' in at most {their_share:.0%}", where)
+        yield _describe_heap(column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where)
     strange = np.where(others[:-1] == 0, mine[:-1], 0)
     has_codes = column.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
     if has_codes and strange.sum() >= _STRANGE * mine[:-1].sum():
@@ -207,7 +208,7 @@ def _numbers(
 def _categories(
     column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
-    """Compare categories: some that only this site has may be the others' in other words."""
+    """Yield how a categorical column differs from other sites': categories only this site has, or a single value."""
     if min(mine[:-1].sum(), others[:-1].sum()) < _LEAST_ROWS:
         return
     names, rows, their_rows = np.array(agreed.categories, dtype=object), mine[:-1].sum(), others[:-1].sum()
@@ -233,25 +234,28 @@ def _categories(
 
 
 def _missing(agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str) -> Iterator[Difference]:
+    """Yield a `Difference` if the column's fraction of missing values is far from that of the other sites."""
     share, theirs = (float(each[-1] / each.sum()) for each in (mine, others))
     if abs(share - theirs) >= _MISSING:
         yield Difference(
-            f"`{agreed.name}` has another share of missing values",
+            f"`{agreed.name}` has a different fraction of missing values",
             f"{share:.0%} of your `{agreed.name}` are missing; {theirs:.0%} of the others'",
-            to_write('missing = ["..."], the cells that mean it,', agreed.name, where),
+            to_write('missing = ["..."], with the cells that mean a missing value,', agreed.name, where),
             "odd",
         )
 
 
 def _conversion(factor: float) -> str:
-    """Return a power of ten that is near a factor, or the factor."""
+    """Format a unit conversion factor, snapped to a power of ten if it is close to one."""
     power = 10.0 ** round(float(np.log10(factor)))
     return _rounded(power if 0.6 < factor / power < 1.6 else factor)
 
 
 def _rounded(number: float) -> str:
+    """Format a number with two significant digits."""
     return f"{float(f'{number:.2g}'):g}"
 
 
 def _listed(names: Sequence[str]) -> str:
+    """Format the first few names as a comma-separated list in backticks."""
     return ", ".join(f"`{each}`" for each in names[:_SHOWN]) + ", ..." * (len(names) > _SHOWN)

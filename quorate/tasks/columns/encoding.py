@@ -1,4 +1,4 @@
-"""Columns as inputs and targets of a model: scaled numbers, an entry for each category, and marks for missing values.
+"""Encodes columns as model inputs and targets: scaled numbers, one-hot categories, and missing-value indicators.
 
 A number becomes (x - median) / interquartile range, limited smoothly to (-3, 3) against outliers. Source: Holzmueller,
 Grinsztajn and Steinwart, "Better by default: strong pre-tuned MLPs and boosted trees on tabular data", NeurIPS 2024,
@@ -28,13 +28,13 @@ from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
 MOST_CATEGORIES = 32
-"""The most frequent categories have an entry each, and all others one together."""
+"""The number of most frequent categories that get their own one-hot input; all others share one more."""
 MOST_CLASSES = 100
 FEW = 20
-"""Distinct whole numbers up to which a target holds classes."""
-_DOUBTFUL = 0.2  # share of a target's rows from which on a marker such as `NA` may be a class
+"""The largest number of distinct integers for which a target column is treated as classes."""
+_DOUBTFUL = 0.2  # fraction of a target's rows from which a marker such as `NA` may be a class
 LIMIT = 3.0
-"""No limited input is larger than this, or smaller than its negative."""
+"""The bound on the absolute value of a softly clipped input."""
 _FAR = 1e6  # where the limit is reached
 _BLOCK = 1 << 14  # rows whose inputs fit into a processor's cache
 HOLDS = {
@@ -48,14 +48,14 @@ HOLDS = {
 
 
 class Feature(BaseModel):
-    """How all that train a model encode a column.
+    """The encoding of one column, shared by everyone who trains the model.
 
     Args:
-        kind: "date" is a number of days since 1970.
-        center: of numbers; it becomes 0.
-        scale: of numbers; it becomes 1.
-        categories: that have an entry, or a class.
-        missing: whether an entry marks missing numbers.
+        kind: the column's type; a "date" is a number of days since 1970.
+        center: the numeric value that is mapped to 0.
+        scale: the distance from `center` that is mapped to 1.
+        categories: the categories that have their own one-hot input or, for a target, the classes.
+        missing: whether an extra input indicates missing numbers.
         limited: whether scaled numbers are limited smoothly to the range from -3 to 3.
     """
 
@@ -71,12 +71,12 @@ class Feature(BaseModel):
 
     @property
     def width(self) -> int:
-        """The number of inputs."""
+        """The number of model inputs that encode this column."""
         return len(self.categories) + 1 if self.kind == "category" else 1 + self.missing
 
 
 def input_of(column: Column) -> Feature | None:
-    """Return how a column becomes inputs; None if it has a single value, or its kind is none that models can use."""
+    """Derive a column's input encoding from its values; None if it is constant, or of a kind that models can't use."""
     present = column.values.drop_nulls()
     if column.kind == "category":
         names = _names(present)
@@ -94,7 +94,7 @@ def input_of(column: Column) -> Feature | None:
 
 
 def target_of(column: Column) -> Feature:
-    """Return how a column becomes targets: classes, or numbers.
+    """Derive a column's target encoding from its values: classes, or numbers for regression.
 
     Raises:
         DataError: if it has a single value, or too many different texts.
@@ -116,9 +116,10 @@ def target_of(column: Column) -> Feature:
 
 
 def holds_quantities(column: Column) -> bool:
-    """Return whether a target holds numbers, and not classes.
+    """Return whether a target column holds numbers for regression rather than classes.
 
-    A few whole numbers are classes. If their owner has said that they are numbers, only one or two are.
+    A column with few distinct integers holds classes. If its owner declared it numeric, this applies only to one or two
+    distinct integers.
     """
     present, few = column.values.drop_nulls(), 2 if column.exact else FEW
     return column.kind == "number" and not (present.n_unique() <= few and bool((present == present.floor()).all()))
@@ -138,10 +139,10 @@ def _count_markers(column: Column) -> list[tuple[str, int]]:
 
 
 def require_clear_markers(target: Column) -> None:
-    """Refuse a column of classes in which so many rows have a word such as `NA` that it may be a class.
+    """Raise if a missing-value marker such as `NA` is so frequent in a target column that it may be a class.
 
     Raises:
-        DataError: with the settings for both meanings.
+        DataError: if a marker is ambiguous; the hint gives the settings for both meanings.
     """
     for marker, rows in [] if is_old_reading() else _count_markers(target):
         is_word = marker.replace("/", "").isalpha() or set(marker) == {"-"}
@@ -186,7 +187,7 @@ def list_assumptions(columns: ByName[Column], features: Sequence[Feature]) -> li
 
 
 def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list[str]:
-    """Return notes on values in new rows for which a model has no input of their own, and on guessed centuries."""
+    """Return notes on new rows: unknown categories, unexpected missing values, and guessed centuries."""
     notes = list[str]()
     for feature in features:
         column = _fitting(columns, feature)
@@ -207,7 +208,7 @@ def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list
 
 
 def build_classes(name: str, classes: Sequence[str]) -> Feature:
-    """Return the target with the classes that a recipe lists.
+    """Return the target `Feature` for the classes that a recipe lists.
 
     Raises:
         RecipeError: if there are not at least two, or one is listed twice.
@@ -221,10 +222,10 @@ def build_classes(name: str, classes: Sequence[str]) -> Feature:
 
 
 def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | None = None) -> Tensor:
-    """Return inputs (n, sum of widths), float32.
+    """Encode the columns as model inputs (n, sum of the features' widths), float32.
 
     Args:
-        rows: (n,), their places; None: all.
+        rows: (n,), indices of the rows to encode; None: all.
 
     Raises:
         DataError: if a column is missing, or of another kind.
@@ -249,7 +250,7 @@ def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | 
 
 
 def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
-    """Write the inputs (width, n) of numbers, nan where one is missing, or of places among the categories."""
+    """Encode one column into `out` (width, n); `values` are numbers (NaN if missing) or category indices."""
     if feature.kind == "category":
         out.copy_(values == torch.arange(len(out))[:, None])
         return
@@ -261,7 +262,7 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
 
 
 def original_values(column: Column, feature: Feature) -> np.ndarray:
-    """Return a column (n,) in its own unit, float64: numbers, or the places of categories; NaN where it is missing."""
+    """Return a column (n,) unscaled, as float64: numbers, or category indices; NaN where a value is missing."""
     column = _fitting(ByName({feature.name: column}), feature)
     if feature.kind != "category":
         return column.values.to_numpy()
@@ -277,7 +278,7 @@ def format_value(value: str | float | bool) -> str:
 
 
 def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
-    """Return targets (k,), and the rows (k,) that have one.
+    """Encode the target column; return the targets (k,) and the indices (k,) of the rows that have one.
 
     Raises:
         DataError: if the column is missing, of another kind, or has a class that is not the model's.
@@ -290,7 +291,7 @@ def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
     if bool((y == len(feature.categories)).any()):
         unknown = set(as_text(column).filter(pl.Series((y == len(feature.categories)).numpy())))
         raise DataError(
-            f"column `{feature.name}` has `{min(unknown)}`, which is none of the classes"
+            f"column `{feature.name}` has `{min(unknown)}`, which is not one of the classes"
             f" {', '.join(f'`{each}`' for each in feature.categories[:10])}",
             to_write(meanings(sorted(unknown), feature.categories), feature.name, "site.toml")
             + "; or list all classes in the recipe",
@@ -300,7 +301,7 @@ def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
 
 
 def classified(labels: Column, feature: Feature | None = None) -> tuple[Feature, Tensor, Tensor]:
-    """Return the classes of a column, the class (k,) of each row that has one, and these rows (k,).
+    """Encode a label column; return its `Feature`, the class indices (k,), and the indices (k,) of the labelled rows.
 
     Args:
         feature: the classes, if they are known; see `targets`.
@@ -312,7 +313,7 @@ def classified(labels: Column, feature: Feature | None = None) -> tuple[Feature,
 
 
 def _fitting(columns: ByName[Column], feature: Feature) -> Column:
-    """Return the column that a feature describes."""
+    """Return the column that a feature describes; raise `DataError` if its kind does not match the feature's."""
     column = columns[feature.name]
     if feature.kind == "category":
         column = column.with_categories(feature.categories)
@@ -328,18 +329,18 @@ def _fitting(columns: ByName[Column], feature: Feature) -> Column:
 
 
 def _places(column: Column, feature: Feature) -> pl.Series:
-    """Return the place of each row's category, one more than the last for others, and -1 for a missing value."""
+    """Return each row's category index: `len(categories)` for unknown categories, and -1 for a missing value."""
     places = {name: place for place, name in enumerate(feature.categories)}
     return places_of(as_text(column), places, len(places)).fill_null(-1)
 
 
 def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -> pl.Series:
-    """Return the place of each text, (n,), Int64, null for null.
+    """Map each text to its index in `places`, as (n,) Int64; null stays null.
 
-    Texts of new rows may be other spellings of the known ones; see `alike`.
+    Alternative spellings of the known texts match, too; see `normalize_spellings`.
 
     Args:
-        others: the place of unknown texts; None: they have none.
+        others: the index for unknown texts; None: they become null.
     """
     found = texts.replace_strict(places, default=None, return_dtype=pl.Int64)
     if found.null_count() == texts.null_count():
@@ -352,7 +353,7 @@ def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -
 
 
 def alike(texts: pl.Series) -> pl.Series:
-    """Return texts without the differences between spellings that mean the same."""
+    """Normalize texts so that equivalent spellings, such as `Yes` and `yes` or `1.0` and `1`, become equal."""
     if not is_old_reading():
         plain = pl.Series([None if each is None else fold_spelling(each) for each in texts], dtype=pl.String)
         return plain.str.replace(r"^(-?\d+)(?:\.0+|(\.\d*?[1-9])0+)$", "$1$2")  # numbers lose their last zeros
@@ -369,13 +370,13 @@ def as_text(column: Column) -> pl.Series:
 
 
 def _names(texts: pl.Series) -> list[str]:
-    """Return different texts, the most frequent first."""
+    """Return the distinct texts, the most frequent first."""
     counts = texts.value_counts().sort("count", texts.name, descending=[True, False])
     return counts[texts.name].to_list()
 
 
 def _order(name: str) -> tuple[float, str]:
-    """Return a key that sorts numbers by size, and texts behind them."""
+    """Return a key that sorts numeric names by value, followed by the other names."""
     try:
         return float(name), ""
     except ValueError:

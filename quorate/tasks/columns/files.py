@@ -36,10 +36,11 @@ def read(
     """Read a table, without blank rows, rows that repeat the header, and totals and notes below it.
 
     Args:
-        encoding: of a file of text, if it isn't found.
-        sheet: of a workbook; "": the largest visible one.
+        encoding: the encoding of a text file; "": detect it.
+        sheet: the workbook sheet to read; "": the largest visible one.
         header: the names of all columns, in their order, if the file may have none.
-        is_code: whether each character of a column counts, as in keys: then only empty cells are missing values.
+        is_code: predicate on a column's name that says whether its cells are taken literally, as keys are; then only
+            empty cells are missing values.
 
     Raises:
         DataError: if it can't be read, is beyond the limits, or has no rows.
@@ -50,7 +51,7 @@ def read(
 
 @contextmanager
 def report_failures(path: Path) -> Iterator[None]:
-    """Raise a `DataError` if memory runs out while a table is read, or polars panics, as it may do then."""
+    """Convert a `MemoryError` or a polars panic, which lack of memory can also cause, into a `DataError`."""
     try:
         yield
     except MemoryError as error:
@@ -88,7 +89,7 @@ def is_delimited(path: Path) -> bool:
 
 
 def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
-    """Return a table without the rows that are none of its own; see `read`."""
+    """Drop blank rows, repeated headers, totals and notes from a table; raise `DataError` if no row is left."""
     table = _without_other_rows(table, is_code)
     if not len(table):
         raise DataError(f"`{table.path}` has a header, but no rows", "save the table again, with its rows")
@@ -141,7 +142,7 @@ def _read_arrow(path: Path, file: BinaryIO) -> pl.DataFrame:
 
 
 def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataType]:
-    """Refuse a Parquet file that declares sizes beyond the limits; return its schema, and rewind it."""
+    """Check a Parquet file's declared sizes against the limits, rewind it, and return its schema."""
     size, declared = file.seek(0, os.SEEK_END), read_sizes(path, file)
     limits.require_expansion(path, declared.decompressed, size)
     schema = pl.read_parquet_schema(file)
@@ -151,7 +152,7 @@ def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataTy
 
 
 def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
-    """Read a Parquet file that is within the limits. Nested and binary columns hold no inputs, and come back empty."""
+    """Read a Parquet file's columns after checking the limits; nested and binary columns are returned as all null."""
     schema = _require_parquet_sizes(path, file)
     plain = [place for place, dtype in enumerate(schema.values()) if not dtype.is_nested() and dtype != pl.Binary]
     if not plain:
@@ -164,7 +165,7 @@ def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
 
 
 def _count_text_bytes(column: pl.Series) -> int:
-    """Return the bytes of a column's texts once each cell has its own copy; so far, equal ones share their memory."""
+    """Return the bytes that a column's texts will need once equal cells no longer share their memory."""
     if column.dtype == pl.String:
         return int(column.str.len_bytes().cast(pl.Int64).sum())
     if not isinstance(column.dtype, pl.Categorical | pl.Enum):
@@ -174,7 +175,7 @@ def _count_text_bytes(column: pl.Series) -> int:
 
 
 def _typed(column: pl.Series) -> Cells:
-    """Return a column of a Parquet file, whose type is known."""
+    """Convert a typed Parquet column to `Cells`: numbers, dates or text."""
     empty = pl.Series(dtype=pl.String).clear(len(column))
     if column.dtype.is_numeric():
         return Cells(empty, column.cast(pl.Float64).fill_nan(None))
@@ -187,10 +188,10 @@ def _typed(column: pl.Series) -> Cells:
 
 
 def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
-    """Leave out rows that are none of the table's, and columns without a name and a value."""
+    """Clean the cells; drop blank rows, repeated headers, trailing totals and notes, and empty unnamed columns."""
     cleaned = {
         name: _clean(table.columns.pop(name), is_code(name)) for name in list(table.columns)
-    }  # texts of numbers take much memory
+    }  # popped, because numbers stored as text take much memory
     present = {name: cells.present() for name, cells in cleaned.items()}
     columns = ByName[Cells](
         {name: each for name, each in cleaned.items() if not name.startswith("column ") or present[name].any()}
@@ -223,9 +224,9 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
 
 
 def clean_codes(cells: Cells) -> Cells:
-    """Return the cells of categories that were read as codes, with their missing values; `250.0` stays as it is.
+    """Detect missing values in a categorical column that was read literally; a code such as `250.0` stays as it is.
 
-    If all are whole numbers, and a file has both `1` and `1.0`, it mixes notations: then all lose their decimals.
+    If all codes are integers, and the file mixes notations such as `1` and `1.0`, all codes lose their decimals.
     """
     text = cleaned(cells.text)
     markers, names = cells.text.set(text.is_not_null(), None), text.drop_nulls().unique()
@@ -235,7 +236,7 @@ def clean_codes(cells: Cells) -> Cells:
 
 
 def _clean(cells: Cells, is_code: bool) -> Cells:
-    """Return cells as `_parse_cells` does, with the markers of missing values, which may turn out to be categories."""
+    """Apply `_parse_cells`, and keep the original missing-value markers, which may turn out to be categories."""
     found = _parse_cells(cells, is_code)
     lost = cells.text.is_not_null() & ~found.present()
     if is_code or not lost.any():
@@ -245,9 +246,9 @@ def _clean(cells: Cells, is_code: bool) -> Cells:
 
 
 def _parse_cells(cells: Cells, is_code: bool) -> Cells:
-    """Return cells without blanks around texts, of which those that stand for a missing value are null.
+    """Strip whitespace from the cells, and replace missing-value markers by null.
 
-    Numbers as programs write them become numbers, unless they are codes.
+    Unambiguous numbers are parsed, unless the column holds codes.
     """
     if is_code:
         text = cells.text.str.strip_chars()
@@ -268,7 +269,7 @@ def _has_few(text: pl.Series) -> bool:
 
 
 def cleaned(text: pl.Series) -> pl.Series:
-    """Return texts without blanks around them, and null instead of words for a missing value."""
+    """Strip whitespace from the texts, and replace missing-value markers such as `NA` by null."""
     text = text.str.strip_chars()
     missing = text.str.contains(MISSING).fill_null(False)
     return text.set(missing, None) if missing.any() else text

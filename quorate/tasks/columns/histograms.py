@@ -1,7 +1,7 @@
-"""Center and scale of numbers that are known only as counts in ranges, and the edges that make these more precise.
+"""Estimates the center and scale of values known only as a histogram, and refines the bin edges.
 
 With k ascending edges there are k + 1 counts: below the first edge, from each edge to below the next, and from the last
-one on. A range from a number to the next float holds exactly this number, which is how a frequent value is found.
+edge on. A bin from a number to the next float holds exactly this number, which is how a frequent value is found.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ _BEYOND = np.logspace(0.05, 6, 120)  # factors by which edges continue past the 
 
 
 def _list_bounds(edges: Sequence[float]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the lower and upper ends (k + 1,) of the ranges; the outer ones have no width."""
+    """Return the lower and upper ends (k + 1,) of the bins; the two outer bins have zero width."""
     return np.array([edges[0], *edges]), np.array([*edges, edges[-1]])
 
 
 def find_quartile_ranges(counts: np.ndarray) -> list[int]:
-    """Return the positions of the ranges that hold the three quartiles."""
+    """Return the indices of the histogram bins that contain the three quartiles."""
     below = np.cumsum(counts)
     return [min(int(np.searchsorted(below, share * below[-1])), len(counts) - 1) for share in _QUARTILES]
 
 
 def keep_tails(coarse: Sequence[float], counts: np.ndarray, fine: Sequence[float]) -> tuple[float, ...]:
-    """Return fine edges, and beyond them the coarse edges of ranges that have rows."""
+    """Return the fine bin edges, plus the coarse edges outside their span that border non-empty bins."""
     used = [edge for edge, has_rows in zip(coarse, (counts[:-1] > 0) | (counts[1:] > 0), strict=True) if has_rows]
     return tuple(sorted({*fine, *(edge for edge in used if not fine[0] <= edge <= fine[-1])}))
 
 
 def divide_quartile_ranges(edges: Sequence[float], counts: np.ndarray, spread: float) -> tuple[float, ...]:
-    """Return the edges, with more of them in each range of a quartile that is too wide.
+    """Return refined histogram edges, in which each bin that contains a quartile is subdivided if it is too wide.
 
     Args:
         spread: The estimate of the interquartile range.
@@ -69,14 +69,14 @@ def _list_round_numbers(low: float, high: float) -> list[float]:
 
 
 def estimate_extent(edges: Sequence[float], counts: np.ndarray) -> float:
-    """Return the difference between the largest and the smallest number."""
+    """Estimate the difference between the largest and the smallest value from a histogram's bin midpoints."""
     lows, highs = _list_bounds(edges)
     middles = ((lows + highs) / 2)[counts > 0]
     return float(np.ptp(middles)) if len(middles) else 0.0
 
 
 def estimate_moments(edges: Sequence[float], counts: np.ndarray) -> tuple[float, float]:
-    """Return mean and standard deviation."""
+    """Estimate the mean and standard deviation from a histogram's bin midpoints."""
     lows, highs = _list_bounds(edges)
     middles = (lows + highs) / 2
     mean = float(np.average(middles, weights=counts))

@@ -1,7 +1,7 @@
-"""What the columns of a table hold: decided over all rows, by the cells alone, unless people have written it down.
+"""Infers the kind of each table column from all of its cells, unless the user's settings declare it.
 
-Nothing is guessed that could ruin a result. If a column can mean two things, or a few of its cells don't fit, an error
-names the row, the cell and what to write.
+Nothing is guessed that could ruin a result. If a column is ambiguous, or a few of its cells don't fit, an error names
+the row, the cell and the setting to write.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
 MOST_STRAYS = 0.25
-"""The share of other cells up to which a column is taken for one of numbers or dates with mistakes."""
+"""The largest fraction of unparsable cells for which a column still counts as numbers or dates with mistakes."""
 FEW = 20
-"""Distinct texts up to which a column is always one of categories."""
+"""The number of distinct texts up to which a column is always categorical."""
 _EMPTY = "empty"
 _YEARS = 300  # in a table with a row for each year, at most
 _FIRST = 1000  # rows that show a file's decimal mark
@@ -36,17 +36,17 @@ _KEY = re.compile(r"(?i:^|[\W_])(?i:id|key|nr|no|uuid|number|nummer|index)$|[a-z
 
 @dataclass(frozen=True)
 class Column:
-    """A column of which every cell has been read.
+    """A column whose kind is known and whose cells have all been parsed.
 
     Args:
-        name: by which all owners of such tables call it.
+        name: the column's name as shared by all sites.
         values: (n,), null where a value is missing: Float64 of numbers, and of dates in days since 1970; else strings.
-        unit: what stands beside the numbers.
-        note: what was assumed, without a full stop.
-        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
+        unit: the unit of the numbers.
+        note: a remark on what was assumed, without a full stop.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
         markers: (n,), the cells that look like a missing value, whether or not they were read as one; see `Cells`.
-        exact: whether its owner has said what it holds: categories, so that `a` and `A` are two; or numbers, so that a
-            target of a few whole ones is a count.
+        exact: whether the owner declared the kind: for categories, `a` and `A` then stay distinct; for numbers, a
+            target with few distinct integers is then a count rather than classes.
     """
 
     name: str
@@ -60,11 +60,11 @@ class Column:
 
     @property
     def is_empty(self) -> bool:
-        """Whether it is left out only because no row has a value."""
+        """Whether the column is ignored only because no row has a value."""
         return self.kind == "ignore" and self.note == _EMPTY
 
     def with_categories(self, names: Collection[str]) -> Column:
-        """Return the column in which a marker such as `None` is a category exactly if it is one of some names.
+        """Return a copy in which a missing-value marker such as `None` is a category if and only if it is in `names`.
 
         So the categories of a model decide for new rows and for each site, whatever other values these have.
         """
@@ -85,18 +85,18 @@ class Column:
         return replace(self, kind=kind, values=text)
 
     def take(self, rows: pl.Series) -> Column:
-        """Return the column of some rows."""
+        """Return the column restricted to the given row indices."""
         origins = None if self.origins is None else self.origins[rows.cast(pl.Int64).to_torch()]
         markers = None if self.markers is None else self.markers.gather(rows)
         return replace(self, values=self.values.gather(rows), origins=origins, markers=markers)
 
 
 def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:
-    """Return the columns of a table by their common names.
+    """Infer each column's kind and parse its cells; return the columns by their shared names.
 
     Args:
-        settings: how to read columns, by the same names; all others are read as their cells show.
-        where: the file in which people write such settings, for errors.
+        settings: column settings by shared name; the kinds of all other columns are inferred from their cells.
+        where: name of the settings file, for error hints.
 
     Raises:
         DataError: if a described column is missing, or a cell can mean two things or doesn't fit its column.
@@ -116,7 +116,7 @@ def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) ->
 
 
 def _decimal_mark(table: Table) -> str:
-    """Return the decimal mark that some column shows and none contradicts; else that of the file's form, or ""."""
+    """Return the decimal mark on which all unambiguous columns agree; else the file format's default, or ""."""
     marks = set[str]()
     for cells in table.columns.values():
         text = cells.text.head(_FIRST).drop_nulls().cast(pl.String)
@@ -129,10 +129,10 @@ def _decimal_mark(table: Table) -> str:
 
 @dataclass(frozen=True)
 class _Reader:
-    """Reads a column.
+    """Parses one column of a table according to its settings.
 
     Args:
-        source: its name in the file.
+        source: the column's name in the file.
         usual: the decimal mark of the file's other columns; "" if it isn't known.
     """
 
@@ -144,7 +144,7 @@ class _Reader:
     where: str
 
     def read(self, cells: Cells) -> Column:
-        """Return the column.
+        """Apply the missing-value settings to the cells, and parse them into a `Column`.
 
         Raises:
             DataError: if a cell can mean two things, or doesn't fit.
@@ -182,6 +182,7 @@ class _Reader:
                 )
 
     def _decide(self, cells: Cells) -> Column:
+        """Parse the cells as the declared kind or, without one, as the first that fits: numbers, dates, texts."""
         asked = self.settings.kind
         if self.settings.values:
             cells = Cells(self._renamed(cells.written()))
@@ -203,7 +204,7 @@ class _Reader:
         return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note)
 
     def _renamed(self, text: pl.Series) -> pl.Series:
-        """Return the shared names of this file's spellings.
+        """Translate this file's spellings to the shared values, using the column's `values` setting.
 
         Raises:
             DataError: for a spelling that is not listed.
@@ -221,7 +222,9 @@ class _Reader:
         return text.replace(meant)
 
     def _numbers(self, cells: Cells, asked: bool) -> Column | None:
-        """Return the column if it holds numbers; None if it doesn't."""
+        """Parse the cells as numbers; None if they aren't numeric. `asked` means that the settings declare this
+        kind.
+        """
         text, stored = cells.text, cells.numbers
         if text.null_count() == len(text):
             without = stored is None or not stored.is_not_null().any()
@@ -252,7 +255,7 @@ class _Reader:
             few = text.drop_nulls().unique().sort().head(3).to_list()
             meant = meanings(few, ("0", "1"))  # Ja and Nein where others have 1 and 0
             raise self._error(
-                row, cell, "is no number", f'missing = [{cell!r}], or kind = "category"' if "..." in meant else meant
+                row, cell, "is not a number", f'missing = [{cell!r}], or kind = "category"' if "..." in meant else meant
             )
         if len(found.units) > 1:
             units = " and ".join(f"`{unit}`" if unit else "none" for unit in found.units[:3])
@@ -268,13 +271,13 @@ class _Reader:
         return self._quantities(values, cells, max(found.units, key=len, default=""), note, asked)
 
     def _quantities(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
-        """Return a column of numbers, or the key if they only count the rows."""
+        """Return a numeric column scaled by the `factor` setting, or a key column if the values are row identifiers."""
         if not asked and not unit and len(values) > FEW and _counts(values, self.name):
             return self._column("key", cells.written(), "all are different")
         return replace(self._column("number", values * self.settings.factor, note, unit), exact=asked)
 
     def _dates(self, cells: Cells, asked: bool) -> Column | None:
-        """Return the column if it holds dates; None if it doesn't."""
+        """Parse the cells as dates; None if they aren't dates. `asked` means that the settings declare this kind."""
         found = read_dates(cells.text, self.settings.date or "", self.settings.first_year or FIRST_YEAR)
         if found.may_begin_with_year is not None and not is_old_reading():
             raise DataError(
@@ -288,7 +291,7 @@ class _Reader:
             return None
         if len(strays):
             cell = cells.take(strays.head(1)).written()[0]
-            raise self._error(int(strays[0]), cell, "is no date", f"missing = [{cell!r}]")
+            raise self._error(int(strays[0]), cell, "is not a date", f"missing = [{cell!r}]")
         if found.unclear is not None:
             raise DataError(
                 f"`{self.table.path}`: {excerpt(found.unclear)} in column `{self.source}` can be two dates",
@@ -307,7 +310,7 @@ class _Reader:
         return self._column("date", values, note)
 
     def _texts(self, cells: Cells) -> Column:
-        """Return a column of texts as categories; or as texts or keys, if nearly all are different."""
+        """Parse text cells as categories, or as free text or keys if most of them are distinct."""
         text = cells.text if cells.numbers is None and cells.dates is None else cells.written()
         names = text.drop_nulls().unique().cast(pl.String)
         if len(names) > max(FEW, (len(text) - text.null_count()) // 2):
@@ -317,7 +320,9 @@ class _Reader:
         return self._categories(cells, exact=False)
 
     def _categories(self, cells: Cells, exact: bool) -> Column:
-        """Return a column of categories, each in one spelling, with the markers such as `None` that are some."""
+        """Parse the cells as categories, merging equivalent spellings and keeping markers like `None` that are
+        categories.
+        """
         notes = list[str]()
         if cells.markers is not None and not self.settings.values and not is_old_reading():
             others = cells.written().drop_nulls().unique().to_list()
@@ -328,10 +333,12 @@ class _Reader:
         return replace(self._column("category", text, "; ".join(filter(None, [*notes, merged]))), exact=exact)
 
     def _hint(self, setting: str) -> str:
+        """Return a hint that tells the user to write `setting` in this column's section of the settings file."""
         name = self.name if re.fullmatch(r"[\w-]+", self.name, re.ASCII) else f'"{self.name}"'
         return f"write {setting} below [columns.{name}] in {self.where}"
 
     def _error(self, row: int, cell: str, wrong: str, setting: str) -> DataError:
+        """Return a `DataError` that names an invalid cell and its row, with the setting that would fix it."""
         place = self.table.place(row)
         return DataError(
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
@@ -340,12 +347,12 @@ class _Reader:
 
 
 def _without_zeros(text: pl.Series) -> pl.Series:
-    """Return texts in which whole numbers such as `63.0` have no decimals; `1.000` may be a thousand, and stays."""
+    """Strip zero decimals from integers such as `63.0`; `1.000` is kept, because it may mean a thousand."""
     return text.str.replace(r"^(-?\d+)[.,](?:00?|0000+)$", "$1")
 
 
 def _counts(values: pl.Series, name: str) -> bool:
-    """Return whether numbers are all different and whole, and number the rows in their order or have a key's name."""
+    """Return whether the values are distinct integers that either count up by one or have a key-like column name."""
     known = values.drop_nulls()
     if len(known) < len(values) or bool((known != known.floor()).any()) or known.n_unique() < len(known):
         return False

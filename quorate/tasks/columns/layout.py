@@ -1,4 +1,4 @@
-"""Where a table begins and ends among the rows of its file: below titles and a header, above totals and notes."""
+"""Finds where a table begins and ends in its file: below titles and a header, above totals and notes."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from quorate.tasks.columns.written import looks_like_number
 
 _YEAR = re.compile(r"(19|20)\d\d")
 SAMPLE = 200
-"""Rows in which a header is searched."""
+"""The number of leading rows that are searched for a header."""
 TOTAL = re.compile(
     r"(total|totals|sum|sums|subtotal|mean|average|median|count|summe|gesamt|gesamtsumme|insgesamt|mittelwert|durchschnitt"
     r"|anzahl|totale|somme|moyenne|totaal|gemiddelde|suma|promedio|media|totalt|summa|medelv\u00e4rde|razem)\b",
     re.IGNORECASE,
 )
-"""How rows begin that sum up the rows above."""
+"""A regular expression for the first word of a summary row, such as "Total"."""
 
 
 class Header(NamedTuple):
     """The header of a table.
 
     Args:
-        row: its place among the rows of the file; -1 without one.
-        first: the place of the first row of the table.
-        names: of the columns; one for each.
+        row: index of the header among the rows of the file; -1 if there is none.
+        first: index of the first data row.
+        names: the name of each column.
     """
 
     row: int
@@ -46,8 +46,9 @@ def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Hea
     It is the first row that has a text in nearly all columns. Rows above it are titles.
 
     Args:
-        rows: cells without blanks around them.
-        names: of all columns, in their order, if there may be no header: only a row with all of them is one.
+        rows: the first rows of the file, with whitespace stripped from their cells.
+        names: the names of all columns in order, for a file that may have no header; then only a row that has all of
+            them counts as the header.
     """
     if names:
         return _named_header(rows, names)
@@ -66,7 +67,7 @@ def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Hea
 
 
 def is_total(row: Sequence[str]) -> bool:
-    """Return whether a table's last row sums up those above, or is a note in a single cell."""
+    """Return whether a trailing row is a summary row, such as a total, or a note in a single cell."""
     texts = [cell for cell in row if cell]
     is_note = len(texts) == 1 < len(row) and (" " in texts[0] or not re.search(r"\w", texts[0]))
     return bool(texts) and (TOTAL.match(texts[0]) is not None or is_note)
@@ -78,11 +79,12 @@ def is_header_row(row: Sequence[str]) -> bool:
 
 
 def name_columns(row: Sequence[str]) -> list[str]:
-    """Return the names of the columns below a header, all different."""
+    """Return unique column names from a header row."""
     return _different(_one_line(row))
 
 
 def _named_header(rows: Sequence[Sequence[str]], names: Sequence[str]) -> Header:
+    """Find the row that contains all `names`; if there is none, treat the table as headerless with these names."""
     wanted = set(map(normal, names))
     for place, row in enumerate(rows):
         if wanted <= set(map(normal, row)):
@@ -97,7 +99,7 @@ def _one_line(row: Sequence[str]) -> list[str]:
 
 
 def _different(given: Sequence[str]) -> list[str]:
-    """Return the names in a header, made different."""
+    """Return the header's names with duplicates numbered, and blanks replaced by `column N`."""
     names, seen = list[str](), Counter[str]()
     for place, name in enumerate(given):
         copies = seen[name]
@@ -107,7 +109,9 @@ def _different(given: Sequence[str]) -> list[str]:
 
 
 def _begins(rows: Sequence[Sequence[str]], filled: int, width: int) -> bool:
-    """Return whether a table begins with the first row: it fills the usual width, or names some columns of numbers."""
+    """Return whether the table starts at `rows[0]`: that row has the usual width, or is a partial header above
+    numbers.
+    """
     following = next(filter(any, rows[1:]), ())
     return filled >= width or (
         2 * filled >= width and not any(map(looks_like_number, rows[0])) and any(map(looks_like_number, following))

@@ -1,4 +1,4 @@
-"""Measures of predictions for tables: of classes, from logits (n, classes), and of numbers."""
+"""Metrics for tabular tasks: classification from logits (n, classes), and regression."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _MOST_CLASSES = 10  # that have a measure each
 
 
 def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
-    """Return accuracy, area under the ROC curve, F1, calibration error, Brier score, and the F1 of each class.
+    """Return the classification metrics by name: accuracy, AUC, F1, calibration error, Brier score and per-class F1.
 
     Args:
-        event: the one of two classes whose F1 is measured.
+        event: index of the positive class for the F1 of a binary task.
     """
     each = {f"f1 {name}": partial(f1, place=place) for place, name in enumerate(names)}
     for metric in each.values():
@@ -31,7 +31,7 @@ def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
 
 
 def of_numbers() -> dict[str, Measure]:
-    """Return the coefficient of determination, the mean absolute error, and the root of the mean squared error."""
+    """Return the regression metrics by name: R², mean absolute error and root mean squared error."""
     return {
         "r2": r2,
         "mean_absolute_error": lambda output, y: float((output - y).abs().double().mean()),
@@ -40,7 +40,7 @@ def of_numbers() -> dict[str, Measure]:
 
 
 def auc(output: Tensor, y: Tensor) -> float:
-    """Return the area under the ROC curve; of several classes, the mean of each against the others. nan without any."""
+    """Return the ROC AUC, averaged one-vs-rest for more than two classes; nan if only one class is present."""
     found, scores = [], output.diff(dim=1) if output.shape[1] == 2 else output.softmax(dim=1)
     for place, score in enumerate(scores.unbind(dim=1), start=int(output.shape[1] == 2)):
         positive = y == place
@@ -50,7 +50,7 @@ def auc(output: Tensor, y: Tensor) -> float:
 
 
 def _area(score: Tensor, positive: Tensor) -> float:
-    """Return the share of pairs in which the positive has the higher score; equal ones count half."""
+    """Return the fraction of (positive, negative) pairs in which the positive scores higher; ties count half."""
     _, place, count = score.unique(return_inverse=True, return_counts=True)
     last = count.cumsum(0).double()
     rank = (last - (count - 1) / 2)[place]
@@ -59,7 +59,9 @@ def _area(score: Tensor, positive: Tensor) -> float:
 
 
 def f1(output: Tensor, y: Tensor, place: int | None = None) -> float:
-    """Return the F1 of a class; by default of the second of two, or the mean of those in labels or predictions."""
+    """Return the F1 of class `place`; by default of class 1 if binary, else the macro average over the classes that
+    occur.
+    """
     guess, found = output.argmax(dim=1), []
     present = [1] if output.shape[1] == 2 else torch.cat([guess, y]).unique().tolist()
     places = present if place is None else [place]
@@ -70,7 +72,7 @@ def f1(output: Tensor, y: Tensor, place: int | None = None) -> float:
 
 
 def calibration_error(output: Tensor, y: Tensor) -> float:
-    """Return the expected calibration error, in ten bins: the distance of probabilities from the share that is right.
+    """Return the expected calibration error: the mean gap between confidence and accuracy over ten bins.
 
     Source: Guo, Pleiss, Sun and Weinberger, "On calibration of modern neural networks", ICML 2017, section 2.
     """
@@ -87,6 +89,6 @@ def brier(output: Tensor, y: Tensor) -> float:
 
 
 def r2(output: Tensor, y: Tensor) -> float:
-    """Return the share of the variance that is explained; 0 for the mean as a constant guess, less for worse."""
+    """Return R², the fraction of variance explained; 0 for always predicting the mean, negative for worse."""
     spread = (y.double() - y.double().mean()).square().sum()
     return float(1 - (output - y).double().square().sum() / spread) if spread > 0 else float("nan")

@@ -1,4 +1,4 @@
-"""What the sites' agreement on their columns leaves out or merges: errors if the recipe names it, and else notes."""
+"""Reports columns and categories that the sites' shared schema drops or merges, as errors or as notes."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _CERTAIN = 4  # standard deviations of noise that a count exceeds if there are r
 def require_named_columns(
     counted: Sequence[SharedColumn], kept: Sequence[SharedColumn], total: np.ndarray | None, task: Mapping[str, Any]
 ) -> None:
-    """Refuse an agreement that would lose a listed predictor, or some values of a target of whole numbers.
+    """Raise if the sites' shared schema would lose a listed predictor, or some values of an integer target.
 
     Args:
         counted: The columns of the first count; the last one is the target.
-        kept: Those of them that noise does not hide.
+        kept: The counted columns that noise does not hide.
         total: The first counts of all sites; None if they have noise.
         task: The recipe's [task].
 
     Raises:
-        DataError: With what to write.
+        DataError: If something would be lost; the hint gives the setting to write.
     """
     listed, names = set(map(normal, task.get("predictors") or ())), {each.name for each in kept}
     for each in (column for column in counted if normal(column.name) in listed):
@@ -63,7 +63,7 @@ def require_named_columns(
 
 
 def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float) -> Iterator[str]:
-    """Yield the server's notes on columns that become no input, and on categories that have no input of their own.
+    """Yield the server's notes on columns that are dropped from the inputs, and on rare categories that are merged.
 
     Args:
         total: The last counts of all sites.
@@ -77,20 +77,22 @@ def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation:
             yield f"left out column `{each.name}`: {why}"
         elif has_unnamed and each is agreed[-1]:
             yield (
-                f"`{each.name}` has classes that are too rare for any site to name them, and sites that have them can't"
+                f"`{each.name}` has classes that are too rare for any site to disclose, and sites that have them can't"
                 f" take part; {_ask_for_list(each.name)}"
             )
         elif each is not agreed[-1] and len(each.categories) > MOST_CATEGORIES:
             yield f"`{each.name}`: all but the {MOST_CATEGORIES} most frequent categories count as one"
         elif has_unnamed:
             yield (
-                f"`{each.name}`: categories that are too rare for any site to name them count as one; to tell them"
+                f"`{each.name}`: categories that are too rare for any site to disclose count as one; to tell them"
                 f" apart, {_ask_for_list(each.name)}"
             )
 
 
 def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -> Iterator[str]:
-    """Yield a site's notes on its categories that have no input of their own. They name these, and stay at the site."""
+    """Yield a site's notes on its rare categories that share one input. The notes name them, so they stay at the
+    site.
+    """
     for each in inputs:
         if 0 < len(each.categories) < MOST_CATEGORIES:
             values = as_text(columns[each.name].with_categories(each.categories)).drop_nulls()
@@ -104,4 +106,5 @@ def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -
 
 
 def _ask_for_list(name: str) -> str:
+    """Return a hint that tells the user to list a column's categories in the recipe."""
     return f'list all as {toml_key(name)} = ["...", "..."] below [task.categories] in the recipe'

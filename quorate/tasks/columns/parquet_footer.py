@@ -1,4 +1,4 @@
-"""The sizes that a Parquet file declares in its footer, which polars does not tell before it reads the data.
+"""Reads the sizes that a Parquet file declares in its footer, which polars does not expose before reading the data.
 
 Source: Apache Parquet, `parquet.thrift`, structures `FileMetaData`, `SchemaElement`, `RowGroup` and `ColumnMetaData`;
 Apache Thrift, "Thrift Compact protocol encoding".
@@ -19,7 +19,7 @@ _TRUE, _FALSE, _BYTE, _I16, _I32, _I64, _DOUBLE, _BINARY, _LIST, _SET, _MAP, _ST
 
 
 class DeclaredSizes(NamedTuple):
-    """What a file will expand to.
+    """The size that a Parquet file declares for its decompressed contents.
 
     Args:
         rows: number of rows.
@@ -58,6 +58,7 @@ class _Footer:
         self._path, self._content, self._place = path, content, 0
 
     def read(self) -> DeclaredSizes:
+        """Parse the footer, check its schema, and return the declared row count and decompressed size."""
         stated = rows = decompressed = 0
         for field in self._fields({2: _LIST, 3: _I64, 4: _LIST}):
             if field == 2:
@@ -87,6 +88,7 @@ class _Footer:
                 unread.pop()
 
     def _row_group(self) -> DeclaredSizes:
+        """Parse one `RowGroup` structure, and return its row count and decompressed size."""
         rows = decompressed = 0
         for field in self._fields({1: _LIST, 3: _I64}):
             if field == 3:
@@ -97,7 +99,9 @@ class _Footer:
         return DeclaredSizes(rows, decompressed)
 
     def _fields(self, wanted: dict[int, int]) -> Iterator[int]:
-        """Yield the numbers of a structure's wanted fields, given with their types; the caller reads each value."""
+        """Yield the IDs of a struct's `wanted` fields (ID -> type), and skip the others; the caller reads each
+        value.
+        """
         field = 0
         while head := self._byte():
             field, kind = field + (head >> 4) if head >> 4 else self._size(), head & 15
@@ -107,6 +111,7 @@ class _Footer:
                 self._skip(kind)
 
     def _skip(self, kind: int) -> None:
+        """Skip one value of the Thrift type `kind`."""
         if kind in (_I16, _I32, _I64):
             self._varint()
         elif kind in (_TRUE, _FALSE, _BYTE):
@@ -124,7 +129,7 @@ class _Footer:
             raise ValueError(f"Parquet has no field of type {kind}")
 
     def _list(self) -> tuple[int, int]:
-        """Return the number and the type of a list's elements."""
+        """Read a list header, and return the number and the type of its elements."""
         head = self._byte()
         count = self._varint() if head >> 4 == 15 else head >> 4
         if count > len(self._content) - self._place:
@@ -132,7 +137,7 @@ class _Footer:
         return count, head & 15
 
     def _size(self) -> int:
-        """Return an integer that must not be negative; its lowest bit is the sign."""
+        """Read a zigzag-encoded integer; raise `ValueError` if it is negative."""
         value, negative = divmod(self._varint(), 2)
         if negative:
             raise ValueError("a size is negative")

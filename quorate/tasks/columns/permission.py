@@ -1,4 +1,4 @@
-"""Restricts the columns of tables, and nothing else; sites use `quorate.tasks.data_gate.guard_data`."""
+"""Restricts which table columns may be read. Sites use the broader `quorate.tasks.data_gate.guard_data`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ _restriction: DataGate | None = None  # of all threads
 
 @contextmanager
 def restricted(columns: Collection[str], never: Collection[str]) -> Iterator[Callable[[], list[str]]]:
-    """Permit some columns only while the context lasts, in all threads. Under `guard_data`, its rules hold instead.
+    """Within the context, allow only certain table columns, in all threads. Under `guard_data`, its rules apply
+    instead.
 
     Args:
-        columns: that may be used; (): all but those of `never`.
+        columns: the allowed columns; (): all except those in `never`.
         never: columns that must not be used, by their common names or their headings.
 
     Yields:
-        A function that returns the names that no table had until then: they may be misspelt.
+        A function that returns the listed names that no table has had so far, which may be misspelt.
     """
     global _restriction
     gate = create_gate(DataRules(Path(Path.cwd().anchor), columns=tuple(columns), never=tuple(never)))
@@ -44,14 +45,14 @@ def is_permitted(name: str, heading: str = "") -> bool:
     """Return whether a column may be used.
 
     Args:
-        heading: in the file, if it differs.
+        heading: the column's heading in the file, if it differs from `name`.
     """
     gate = get_table_gate()
     return gate is None or gate.rules.find_forbidding_rule([name, heading]) is None
 
 
 def permitted(table: Table, settings: Mapping[str, ColumnSettings]) -> tuple[Table, Mapping[str, ColumnSettings]]:
-    """Return a table without columns that must not be used, and without what is written about them."""
+    """Return the table and the column settings, both without the columns that must not be used."""
     if get_table_gate() is None:
         return table, settings
     common = {table.columns.spelt(each.source or name): name for name, each in settings.items()}

@@ -1,4 +1,4 @@
-"""What people write about a column that its cells don't make clear, below `[columns.NAME]`."""
+"""The settings below `[columns.NAME]`, with which users resolve what a column's cells leave ambiguous."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class ColumnSettings(BaseModel):
     """How to read a column.
 
     Args:
-        from: the name of the column in this file, if it has another one.
+        from: the column's name in this file, if it differs.
         kind: "number"; "category", one of several texts; "date"; "text"; "key", which names the row; or "ignore".
             Models use the first three. None: decided by the cells.
         decimal: the decimal mark, "." or ",".
         date: whether "day first" or "month first" is meant by 05/10/2024; or "year first", as in 24-05-31.
         first_year: the earliest year that two digits stand for: with 1920, `19` is 2019 and `20` is 1920. None: 1931.
-        unit: shown beside the numbers, such as "mg".
-        factor: of all numbers, such as 0.001 where others count in grams.
-        values: what the spellings of this file mean: `{Ja = "1", Nein = "0"}`.
-        missing: cells that stand for a missing value, such as "<5".
+        unit: the unit shown with the numbers, such as "mg".
+        factor: multiplier for all numbers, such as 0.001 to convert milligrams where other sites use grams.
+        values: a mapping from this file's spellings to the shared values: `{Ja = "1", Nein = "0"}`.
+        missing: cell texts that mean a missing value, such as "<5".
         not_missing: usual markers of a missing value that are categories in this column, such as "NA" or "null".
     """
 
@@ -49,6 +49,7 @@ class ColumnSettings(BaseModel):
     @field_validator("missing", mode="before")
     @classmethod
     def _accept_numbers(cls, given: Any) -> Any:
+        """Convert numbers in the `missing` list to strings before validation."""
         if not isinstance(given, list | tuple):
             return given
         return tuple(str(each) if type(each) in (int, float) else each for each in given)
@@ -65,16 +66,16 @@ def toml_key(name: str) -> str:
 
 
 def to_write(setting: str, name: str, where: str) -> str:
-    """Return what people write about a column, as a hint.
+    """Return a hint that tells the user to write `setting` in the settings section of the column `name`.
 
     Args:
-        where: the file in which they describe columns.
+        where: name of the settings file.
     """
     return f"write {setting} below [columns.{toml_key(name)}] in {where}"
 
 
 def meanings(own: Sequence[str], others: Sequence[str]) -> str:
-    """Return a setting that says what a site's spellings mean, as far as both are words for yes and no."""
+    """Return a `values = {...}` setting from this site's spellings to the others'; only yes/no words are filled in."""
     yes, no = (next((each for each in others if each.lower() in words), "...") for words in (_YES, _NO))
     meant = {each: yes if each.lower() in _YES else no if each.lower() in _NO else "..." for each in own[:_SHOWN]}
     return f"values = {{{', '.join(f'{toml_key(each)} = {json.dumps(name)}' for each, name in meant.items())}}}"

@@ -1,7 +1,7 @@
-"""What the owners of similar tables share about their columns, so that all of them encode rows alike.
+"""Builds a shared column schema from several owners' tables, so that all owners encode rows identically.
 
-Names of columns leave an owner, and categories that several of its rows have. Everything else is counts of rows: how
-many have a category, or a number in some range. These counts are added up over all owners before anybody reads them.
+An owner discloses only column names, and the categories that several of its rows have. Everything else is row counts
+per category or histogram bin. These counts are summed over all owners before anybody reads them.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from quorate.tasks.columns.encoding import (
 from quorate.tasks.columns.kinds import Column
 
 LEAST = 5
-"""Rows of an owner that have a category, at least, if its name leaves the owner."""
+"""The minimum number of an owner's rows with a category for the owner to disclose the category's name."""
 _FINE, _FEW = 200, 16  # ranges of equal width, between the outer percentiles; the second with noise
 RECOUNTS = 3
-"""How often rows are counted again, at most, after the second time; see `sharpen`."""
+"""The maximum number of further counting passes after the second one; see `sharpen`."""
 _NO_VALUES = (0.0,)  # the `edges` of categories by which an owner says that its column is empty, and so of every kind
 _CERTAIN = 4  # standard deviations of noise that a count exceeds if there are rows
 
@@ -45,22 +45,22 @@ Name = Annotated[str, Field(max_length=200)]
 
 
 def _logarithmic(each: int = 20) -> tuple[float, ...]:
-    """Return the edges of ranges for numbers of any size: some for each decade from 1e-6 to 1e12, with both signs."""
+    """Return log-spaced bin edges, `each` per decade from 1e-6 to 1e12, for both signs."""
     positive = np.logspace(-6, 12, 18 * each + 1)
     return tuple(float(f"{edge:.3g}") for edge in (*-positive[::-1], *positive))
 
 
 def _wide(kind: str) -> tuple[float, ...]:
-    """Return the edges of wide ranges: of dates, five years each."""
+    """Return coarse bin edges: five years per bin for dates, four bins per decade for numbers."""
     return tuple(range(-36_525, 36_525, 1826)) if kind == "date" else _logarithmic(4)
 
 
 class SharedColumn(BaseModel):
-    """A column as all owners know it.
+    """A column of the schema that all owners share.
 
     Args:
-        categories: of which rows are counted.
-        edges: of the ranges in which numbers are counted, ascending.
+        categories: the categories whose rows are counted.
+        edges: ascending edges of the histogram bins in which numbers are counted.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -72,7 +72,7 @@ class SharedColumn(BaseModel):
 
     @property
     def size(self) -> int:
-        """The number of counts: of each category or range, and last of missing values."""
+        """The number of counts for this column: one per category or bin, and a last one for missing values."""
         return len(self.categories or self.edges) + 2
 
 
@@ -83,12 +83,12 @@ def shared(
     least: Callable[[int], float] = lambda columns: LEAST,
     protect: Callable[[np.ndarray, int], np.ndarray] = lambda counts, columns: counts,
 ) -> list[SharedColumn]:
-    """Return what an owner tells others about its columns; the last one is the target.
+    """Return the column names, kinds and frequent categories that an owner discloses; the last column is the target.
 
     Args:
-        known: categories that everybody knows, by column: nothing is told about them.
-        least: rows that a category needs for its name to leave the owner, by the number of columns with such names.
-        protect: returns numbers of rows with noise; it also receives the number of columns.
+        known: publicly known categories, by column; nothing is disclosed about these columns' values.
+        least: function from the number of columns with private categories to the rows a category needs to be disclosed.
+        protect: function that adds noise to row counts; it also receives that number of columns.
 
     Raises:
         DataError: if there is no such column, or it can't be predicted.
@@ -116,7 +116,7 @@ def shared(
 
 
 def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "date", "category"]:
-    """Return what an owner's target holds; a single class is enough, since other owners may have more."""
+    """Return the kind of an owner's target column; a single class is accepted, since other owners may have more."""
     if column.kind not in ("number", "category") or holds_quantities(column):
         return target_of(column).kind
     if not is_listed:
@@ -125,7 +125,7 @@ def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "dat
 
 
 def _has_quantities(targets: Sequence[SharedColumn]) -> bool:
-    """Return whether owners have a target of numbers together, although some have only a few whole ones."""
+    """Return whether the owners' targets are numeric overall, although some owners see only a few integer classes."""
     names = {name for each in targets for name in each.categories}
     if not all(re.fullmatch(r"-?\d+", name) for name in names):
         return False
@@ -139,17 +139,18 @@ def merged(
     predictors: Sequence[str] = (),
     event: str | None = None,
 ) -> tuple[list[SharedColumn], list[str]]:
-    """Return the columns that all owners have, of the same kind, and a note on each of the others.
+    """Return the columns that all owners have with the same kind, and a note on each column that is left out.
 
     Args:
-        owners: what each of them tells; the last column is the target.
-        noisy: their counts will have noise, so that few wide ranges are better.
-        has_classes: the recipe lists the classes of the target, so that any number of them are no quantities.
+        owners: the columns that each owner has disclosed; the last one is the target.
+        noisy: whether the counts will be noisy, so that a few wide bins work better.
+        has_classes: whether the recipe lists the target's classes, so that it is never treated as numeric.
         predictors: the columns that the recipe names, none of which may be left out.
         event: the class that the recipe names as the event; it may be too rare for any owner to name it.
 
     Raises:
-        DataError: if the target or one of `predictors` is not the same, or the target has no two classes.
+        DataError: if the target or one of `predictors` differs between owners, or the target has fewer than two
+            classes.
     """
     found, notes = list[SharedColumn](), list[str]()
     names = dict[str, str]()
@@ -186,16 +187,17 @@ def merged(
         target = target.model_copy(update={"categories": _united([target.categories, target.categories, [event]])})
     if target.kind == "category" and len(target.categories) < 2:
         raise DataError(
-            f"column `{target.name}` can't be predicted: of too few classes, some site has enough rows to name them",
+            f"column `{target.name}` can't be predicted: fewer than two of its classes have enough rows at any site to"
+            " be disclosed",
             f'{target.name} = ["...", "..."] below [task.categories]',
         )
     return [*found, target], notes
 
 
 def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
-    """Return the categories of all owners, sorted; of spellings such as `yes` and `Yes`, that of most owners.
+    """Return the sorted union of all owners' categories; of spellings such as `yes` and `Yes`, the most common is kept.
 
-    Only if a single owner has both, they are two categories.
+    Two spellings remain separate categories only if a single owner has both.
     """
     spellings = Counter(chain.from_iterable(owners))
     plain = dict(zip(spellings, alike(pl.Series(list(spellings), dtype=pl.String)), strict=True))
@@ -207,7 +209,7 @@ def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
 
 
 def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarray:
-    """Return the numbers of rows, one after another for all columns; see `SharedColumn.size`.
+    """Count this owner's rows per category or bin, concatenated over all columns; see `SharedColumn.size`.
 
     Raises:
         DataError: if the others have numbers in a column, and this owner has texts.
@@ -224,7 +226,7 @@ def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarra
             place = np.searchsorted(each.edges, values.drop_nulls().to_numpy(), side="right")
         else:
             raise DataError(
-                f"column `{each.name}` holds {HOLDS[column.kind]}, and that of the other sites {HOLDS[each.kind]}",
+                f"column `{each.name}` holds {HOLDS[column.kind]} here, but {HOLDS[each.kind]} at the other sites",
                 "agree on what it holds",
             )
         found.append(np.append(np.bincount(place, minlength=each.size - 1), values.null_count()))
@@ -232,14 +234,14 @@ def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarra
 
 
 def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> list[SharedColumn]:
-    """Return the columns with narrower ranges, between the outer percentiles of all rows.
+    """Return the columns with finer histogram bins between the 1st and 99th percentiles of all rows.
 
     Args:
         total: the counts of all owners.
-        deviation: standard deviation of their noise. Columns of numbers that it hides are left out.
+        deviation: standard deviation of the noise in the counts. Numeric columns that the noise hides are left out.
 
     Raises:
-        DataError: if it hides the target.
+        DataError: if the noise hides the target.
     """
     found = []
     for each, own in parts(agreed, total):
@@ -260,7 +262,7 @@ def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float 
 
 
 def _find_fine_edges(column: SharedColumn, own: np.ndarray, noisy: bool) -> tuple[float, ...]:
-    """Return the edges for the second count."""
+    """Return a column's bin edges for the second counting pass, given the counts `own` of the first."""
     low, high = quantiles(column, own, [0.01, 0.99], outer=True)
     if not noisy:
         return histograms.keep_tails(column.edges, own[:-1], np.linspace(low, high, _FINE + 1).tolist())
@@ -272,7 +274,7 @@ def _find_fine_edges(column: SharedColumn, own: np.ndarray, noisy: bool) -> tupl
 
 
 def sharpen(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[SharedColumn] | None:
-    """Return the columns with narrower ranges around quartiles that are not known well enough; None if all are.
+    """Return the columns with finer bins around imprecise quartiles; None if all quartiles are precise enough.
 
     That is needed if most rows have one value, if a tail is heavy, or if numbers differ little for their size.
 
@@ -291,7 +293,7 @@ def sharpen(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[SharedCol
 
 
 def features(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> list[Feature]:
-    """Return how columns become inputs and, the last one, the target; see `quorate.tasks.columns.encoding`.
+    """Derive each column's `Feature` from the summed counts, the target last; see `quorate.tasks.columns.encoding`.
 
     Args:
         total: the counts of all owners.
@@ -305,7 +307,7 @@ def features(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float
 
 
 def _build_categories(column: SharedColumn, own: np.ndarray, deviation: float, is_target: bool) -> Feature | None:
-    """Return the feature of a column of categories; None if all rows have the same, or none is known."""
+    """Return a categorical column's `Feature`; None if all rows have the same category, or no category is known."""
     if is_target:
         return Feature(name=column.name, kind="category", categories=sort_classes(column.categories))
     order = np.argsort(-own[: len(column.categories)], kind="stable")
@@ -315,7 +317,7 @@ def _build_categories(column: SharedColumn, own: np.ndarray, deviation: float, i
 
 
 def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_target: bool) -> Feature | None:
-    """Return the feature of numbers as `input_of` and `target_of` would from all rows; None if all have the same."""
+    """Estimate a numeric column's `Feature` (center and scale) from its histogram; None if the column is constant."""
     if not own[:-1].sum() > 0:
         return None
     if is_target and not deviation:
@@ -340,7 +342,7 @@ def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_t
 
 
 def find_hidden_scales(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float) -> list[str]:
-    """Return the columns in which noise has hidden the size of all numbers but the most frequent one.
+    """Return the names of columns whose scale can't be estimated, because noise hides all but the most frequent value.
 
     Args:
         total: the second counts of all owners.
@@ -354,16 +356,16 @@ def find_hidden_scales(agreed: Sequence[SharedColumn], total: np.ndarray, deviat
 
 
 def parts(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[tuple[SharedColumn, np.ndarray]]:
-    """Return the columns, each with its counts."""
+    """Split the concatenated counts, and return (column, counts) pairs."""
     ends = np.cumsum([each.size for each in agreed])
     return list(zip(agreed, np.split(total, ends[:-1]), strict=True))
 
 
 def quantiles(column: SharedColumn, own: np.ndarray, shares: Sequence[float], outer: bool = False) -> list[float]:
-    """Return quantiles of numbers that are counted in ranges.
+    """Estimate quantiles of a column from its histogram counts `own`.
 
     Args:
-        outer: the range's far end, not a number within.
+        outer: whether to return the bin's outer edge instead of interpolating within the bin.
     """
     edges, below = np.asarray(column.edges), np.append(0, np.cumsum(own[:-1]))
     found = []

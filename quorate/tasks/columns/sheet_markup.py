@@ -1,4 +1,4 @@
-"""What calamine does not report of a sheet: hidden rows and columns, and formulas that were never computed.
+"""Finds what calamine does not report about a sheet: hidden rows and columns, and uncomputed formulas.
 
 `workbook_process` runs this file, so it does not import the package `quorate` either. It reads the XML of `.xlsx`,
 `.xlsm` and `.ods`; the binary formats have no such facts.
@@ -20,7 +20,7 @@ _TRUE = ("1", "true")
 
 
 def inspect_sheet(content: bytes, sheet: str) -> dict[str, Any]:
-    """Return facts about a sheet; all positions count from 0.
+    """Return a workbook sheet's hidden rows, hidden columns and uncomputed formulas; all positions count from 0.
 
     Keys:
         hidden_rows, hidden_columns: Pairs of the first position and the one after the last.
@@ -37,7 +37,7 @@ def inspect_sheet(content: bytes, sheet: str) -> dict[str, Any]:
 
 
 def _is_of_interest(archive: zipfile.ZipFile, name: str) -> bool:
-    """Return whether a member may have hidden cells or formulas, which is much faster than parsing it."""
+    """Return whether an archive member may have hidden cells or formulas, by a search much faster than parsing."""
     with archive.open(name) as file:
         last = b""
         while chunk := file.read(_CHUNK):
@@ -54,7 +54,7 @@ def _parse(
     end: Callable[[str], None] | None = None,
     text: Callable[[str], None] | None = None,
 ) -> None:
-    """Call functions for the elements of a member; their tags have no prefix."""
+    """Stream-parse an archive member's XML, calling the handlers with tags stripped of their namespace prefix."""
     parser = expat.ParserCreate()
     parser.StartElementHandler = lambda tag, attributes: start(tag.rpartition(":")[2], attributes)
     if end is not None:
@@ -65,7 +65,7 @@ def _parse(
 
 
 def _find_member(archive: zipfile.ZipFile, sheet: str) -> tuple[str, bool]:
-    """Return the member with a sheet's cells, and whether the writer asks for all formulas to be computed."""
+    """Return the archive member with a sheet's cells, and whether the workbook requests recalculation on load."""
     elements = list[tuple[str, dict[str, str]]]()
     for name in ("xl/workbook.xml", "xl/_rels/workbook.xml.rels"):
         _parse(archive, name, lambda tag, attributes: elements.append((tag, attributes)))
@@ -77,6 +77,7 @@ def _find_member(archive: zipfile.ZipFile, sheet: str) -> tuple[str, bool]:
 
 
 def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -> None:
+    """Add an .xlsx sheet's hidden rows, hidden columns and uncomputed formulas to `found`."""
     member, is_stale = _find_member(archive, sheet)
     if member not in archive.namelist() or not _is_of_interest(archive, member):
         return
@@ -120,7 +121,7 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
 
 
 def _number_column(reference: str) -> int:
-    """Return the position of the column of a cell such as `AB12`."""
+    """Return the 0-based column index of a cell reference such as `AB12`."""
     number = 0
     for letter in reference.rstrip("0123456789").upper():
         number = 26 * number + ord(letter) - ord("A") + 1
@@ -128,6 +129,7 @@ def _number_column(reference: str) -> int:
 
 
 def _inspect_ods(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -> None:
+    """Add an .ods sheet's hidden rows, hidden columns and uncomputed formulas to `found`."""
     is_inside, row, next_row, column, next_column = False, 0, 0, 0, 0
     formula: tuple[int, int] | None = None  # without a value so far
 

@@ -1,6 +1,6 @@
-"""The files `site.toml`, in which the owner of tables describes their columns.
+"""The `site.toml` files, in which the owner of tables describes their columns.
 
-One holds for all tables in its folder and below it. For a column that several describe, the nearest one counts.
+Each file applies to all tables in its folder and below it. If several files describe a column, the nearest one wins.
 `header = ["age", "sex"]` names the columns of tables without a header, as `from = "column 1"` and so on would.
 """
 
@@ -23,7 +23,7 @@ TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx", ".xls", ".xlsm", ".xlsb", ".ods", ".p
 
 
 def read_site_file(path: Path) -> dict[str, ColumnSettings]:
-    """Return how an owner's columns are to be read, by their common names; {} without such a file.
+    """Read a `site.toml` file, and return the column settings by shared name; {} if the file does not exist.
 
     Raises:
         QuorateError: If it is not valid, or has an unknown key.
@@ -42,7 +42,7 @@ def read_site_file(path: Path) -> dict[str, ColumnSettings]:
 
 
 def _name_columns(path: Path, header: object, described: dict[str, ColumnSettings]) -> dict[str, ColumnSettings]:
-    """Return the entries of a file whose `header` names the columns in their order."""
+    """Return the column settings, with each name in `header` mapped to its position (`column 1` and so on)."""
     if not isinstance(header, list) or not all(isinstance(each, str) and each for each in header):
         raise DataError(f"`{path}`: `header` must be a list of names", 'header = ["age", "sex"]')
     if len(set(map(normal, header))) < len(header):
@@ -57,7 +57,7 @@ def _name_columns(path: Path, header: object, described: dict[str, ColumnSetting
 
 
 def list_site_files(data: Path, folder: Path, name: str = SITE) -> list[Path]:
-    """Return the files that hold for the tables of a folder: that of the data folder first, the nearest one last."""
+    """Return the settings files that apply to a folder's tables, from the data folder's to the nearest."""
     root, inner = Path(os.path.abspath(data)), Path(os.path.abspath(folder))
     parts = inner.relative_to(root).parts if inner.is_relative_to(root) else None
     folders = [data, folder] if parts is None else [data.joinpath(*parts[:depth]) for depth in range(len(parts) + 1)]
@@ -66,11 +66,12 @@ def list_site_files(data: Path, folder: Path, name: str = SITE) -> list[Path]:
 
 @dataclass(frozen=True)
 class SiteMapping:
-    """What holds for the columns of one table.
+    """The column settings that apply to one table, collected from all `site.toml` files above it.
 
     Args:
         files: The entries of each file, the nearest one last.
-        is_allowed: Whether tasks get the column with a heading; the entries about others are left out.
+        is_allowed: A predicate on a column's heading that says whether tasks may use it; settings of other columns are
+            left out.
     """
 
     files: Mapping[Path, Mapping[str, ColumnSettings]]
@@ -87,7 +88,7 @@ class SiteMapping:
         return {name: each for name, each in found.items() if self.is_allowed(each.source or name)}
 
     def holds_for_other_tables(self, table: Path, name: str) -> bool:
-        """Return whether the file that describes a column also holds for other tables, of which it may be one."""
+        """Return whether the settings file that describes column `name` also covers other tables, which may have it."""
         folder = [path for path, entries in self.files.items() if name in entries][-1].parent
         return any(
             Path(each.name.lower().removesuffix(".gz")).suffix in TABLE_SUFFIXES and each.resolve() != table.resolve()

@@ -1,4 +1,4 @@
-"""Which texts are the same category, and which markers of missing values are categories after all."""
+"""Decides which spellings are the same category, and which missing-value markers are really categories."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _SHOWN = 3  # spellings in a note
 
 
 def fold_invisible(text: str) -> str:
-    """Return a text without differences that a reader can't see: of blanks, and of how accents are encoded."""
+    """Normalize invisible differences in a text: whitespace, zero-width characters and the encoding of accents."""
     return " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", text)).split())
 
 
 def fold_spelling(text: str) -> str:
-    """Return what all spellings of a category have in common; capitals and a final `.`, `,` or `;` don't count."""
+    """Return a category's canonical spelling, which ignores case and a final `.`, `,` or `;`."""
     if is_old_reading():
         return " ".join(text.casefold().split())
     plain = fold_invisible(text.casefold())
@@ -30,10 +30,10 @@ def fold_spelling(text: str) -> str:
 
 
 def merge_spellings(text: pl.Series, exact: bool = False) -> tuple[pl.Series, str]:
-    """Return categories (n,), each in its most frequent spelling, and a note on the others; "" if there are none.
+    """Replace each category (n,) by its most frequent spelling; also return a note on the replacements, or "".
 
     Args:
-        exact: Whether visible differences count.
+        exact: Whether to merge only invisible differences, so that `a` and `A` stay distinct.
     """
     counts = text.drop_nulls().rename("name").value_counts().rows()
     usual, spellings = dict[str, str](), dict[str, str]()
@@ -60,9 +60,10 @@ def find_similar(names: Collection[str]) -> tuple[str, str] | None:
 
 
 def is_category(marker: str, others: Collection[str]) -> bool:
-    """Return whether a text that can stand for a missing value is a category, judged by the column's other texts.
+    """Return whether a usual missing-value marker is really a category, judging by the column's other texts.
 
-    That is `None` beside `Mild`, `NA` beside `EU`, `Na` beside `Cl`, `-` beside `+`, and names such as `Nat`.
+    Examples: `None` alongside `Mild`, `NA` alongside `EU`, `Na` alongside `Cl`, `-` alongside `+`, and names such as
+    `Nat`.
     """
     if others and all(map(is_yes_or_no, others)):
         return False

@@ -1,4 +1,4 @@
-"""The columns of a task's files: found below the data folder, and described by their owner where they are not clear."""
+"""Reads a task's table files from the data folder, applying their owner's column settings."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 
 
 def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
-    """Return how an owner's columns are to be read, by their common names; {} without such a file.
+    """Read the data folder's `site.toml`, and return the column settings by shared name; {} if there is none.
 
     Raises:
         QuorateError: if it is not valid, or has an unknown key.
@@ -42,11 +42,11 @@ def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
 
 
 def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
-    """Return what the owner has written about the columns of a table, beside it and in the folders above it.
+    """Return the column settings for a table, from the settings files in its folder and the folders above it.
 
     Args:
         data: the data folder, above which nothing is looked for.
-        site: the name of the owner's files.
+        site: the name of the settings files.
 
     Raises:
         DataRefused: if another name than the usual one would replace a site's own mapping.
@@ -68,7 +68,7 @@ def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
 
 
 def files_of(data: Path | None, names: str | Sequence[str]) -> list[Path]:
-    """Return the files below the data folder of some names, or of patterns such as `*.csv`, in their order.
+    """Resolve file names or patterns such as `*.csv` to paths below the data folder, in the given order.
 
     Raises:
         DataError: if there is no such file.
@@ -89,9 +89,9 @@ class Rows:
     """The rows of all files of a task.
 
     Args:
-        columns: by their common names.
-        files: (n,), the number of each row's file.
-        notes: what was assumed or left out.
+        columns: the columns, by shared name.
+        files: (n,), the index of each row's file.
+        notes: remarks on what was assumed or left out.
     """
 
     columns: ByName[Column]
@@ -103,7 +103,7 @@ class Rows:
 
     @property
     def origins(self) -> Tensor | None:
-        """(n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`."""
+        """The origin of each row, (n, 1), when read at a site; see `quorate.tasks.data_gate.people`."""
         return next(iter(self.columns.values())).origins
 
 
@@ -124,17 +124,17 @@ def read_rows(
     """Read one or several files with the same columns.
 
     Args:
-        names: of the files, see `files_of`.
-        sheet: of workbooks; "": the largest visible one.
-        encoding: of files of text; "": it is found.
+        names: file names or patterns; see `find_files`.
+        sheet: the workbook sheet to read; "": the largest visible one.
+        encoding: the encoding of text files; "": detect it.
         site: the file in which their owner describes columns.
-        new_for: the rows are new ones, for a model that was trained on those in this folder: what stands there about
-            columns holds, as far as the new file has them.
+        new_for: when reading new rows for a trained model, the folder of its training data, whose column settings apply
+            to the columns that the new file has.
         texts: columns that hold texts, whatever they look like.
         needed: see `read_columns`.
         trained_on: the names of the files in `new_for` on which the model was trained.
-        literal: `names` is the name of one file, even if it looks like a pattern.
-        only_needed: other columns than the needed ones are left out, so that files may differ in them.
+        literal: whether `names` is one file name, even if it looks like a pattern.
+        only_needed: whether to drop all columns but the needed ones, so that files may differ in the others.
         keeps_codes: see `read_columns`.
 
     Raises:
@@ -170,14 +170,14 @@ def read_rows(
 
 
 def _find_new_mapping(path: Path, data: Path, trained_on: str | Sequence[str], site: str) -> SiteMapping:
-    """Return the mapping of new rows: the one beside them, or else that of the table on which a model was trained."""
+    """Return the column settings for new rows: those in their own folder, or else those of the training table."""
     if read_site_file(path.parent / site):
         return find_mapping(data if data.resolve() in path.resolve().parents else path.parent, path, site)
     return find_trained_mapping(data, trained_on, site, path.name)
 
 
 def find_trained_mapping(data: Path, trained_on: str | Sequence[str], site: str, file: str = "new.csv") -> SiteMapping:
-    """Return the mapping that a file of new rows would have beside the table on which a model was trained."""
+    """Return the column settings that would apply to a new file in the folder of a model's training table."""
     name = trained_on if isinstance(trained_on, str) else next(iter(trained_on), "")
     folder = Path(name).parent
     folders = sorted(data.glob(str(folder))) if set(str(folder)) & set("*?[") and not folder.is_absolute() else []
@@ -199,17 +199,18 @@ def read_columns(
     is_optional: Callable[[str], bool] = lambda name: False,
     keeps_codes: bool = False,
 ) -> tuple[Table, ByName[Column]]:
-    """Read a file; return its table, and the columns by their common names.
+    """Read a file, and return its raw table and its parsed columns by shared name.
 
     Args:
         settings: how to read columns.
-        needed: the columns that somebody uses, with what they hold if that is known; None: all. In others, nothing is
-            refused. Of keys and texts each character counts: they stay as they are written.
+        needed: the columns that are used, each with its kind if known; None: all. Other columns never cause errors.
+            Keys and texts stay exactly as they are written.
         others: whether the other columns are read as keys, or not at all.
         header: the names of all columns, in their order, if the file may have none.
-        partly: the file may lack columns that are needed, or described in the settings.
+        partly: whether the file may lack columns that are needed or described in the settings.
         texts: columns that hold texts, whatever they look like, unless the settings describe them.
-        is_optional: whether the file may lack a column that the settings describe, which is noted.
+        is_optional: predicate that says whether the file may lack a column that the settings describe; this adds a
+            note.
         keeps_codes: whether numbers stay as they are written in columns that the settings call categories, so that
             `250.1` and `250.10` are two.
 
@@ -264,17 +265,20 @@ def read_columns(
 
 
 def _holds_codes(settings: ColumnSettings) -> bool:
+    """Return whether the settings declare a categorical column without a `values` mapping."""
     return settings.kind == "category" and not settings.values
 
 
 def _is_place(source: str | None) -> bool:
+    """Return whether a column name refers to a position, such as `column 3`."""
     return source is not None and re.fullmatch(r"column \d+", source) is not None
 
 
 def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> dict[str, ColumnSettings]:
-    """Return settings in which columns that are described by their places go by their names, if a table has these."""
+    """Return the settings with positional sources (`column N`) dropped where the table has a heading of that name."""
 
     def has_heading(name: str, source: str | None) -> bool:
+        """Return whether a column given by position appears in the table under its name instead."""
         return _is_place(source) and not table.columns.has(source or "") and table.columns.has(name)
 
     return {
@@ -284,7 +288,9 @@ def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> di
 
 
 def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[str, ColumnSettings]) -> None:
-    """Refuse to read a column by its heading, past what a site has written about it under another name."""
+    """Raise if a column is requested by its file heading, which would bypass the site's settings under its shared
+    name.
+    """
     renamed = {normal(each.source) for each in settings.values() if each.source} - set(map(normal, settings))
     for name in own:
         if normal(name) in renamed:
@@ -292,16 +298,16 @@ def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[s
 
 
 def chosen(column: Column) -> Column:
-    """Return a column that somebody has chosen, so that whole numbers are numbers, even if they only count the rows."""
+    """Convert an explicitly selected column that was inferred as a key back to numbers, if it is numeric."""
     numbers = unambiguous_numbers(column.values) if column.kind == "key" else None
     return column if numbers is None else Column(column.name, "number", numbers, markers=column.markers)
 
 
 def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -> Column:
-    """Return a column of several files.
+    """Concatenate one column across several files, reconciling their kinds and spellings.
 
     Raises:
-        DataError: if a file lacks it, or holds something else in it.
+        DataError: if a file lacks the column, or has it with an incompatible kind.
     """
     found = [part[name] for part in parts]
     kinds = {each.kind for each in found} - {"ignore"}

@@ -27,7 +27,7 @@ from python_calamine import CalamineError, CalamineWorkbook, PasswordError, Shee
 
 
 def main(sheet: str, memory: int, seconds: int, also_hidden: bool = False) -> None:
-    """Write a sheet of the workbook on standard input; "": the visible one with most cells."""
+    """Read a workbook from stdin, and write `sheet` to stdout as JSON lines; "" selects the largest visible sheet."""
     for kind, limit in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CPU, seconds)):
         with suppress(ValueError, OSError):  # there is a lower limit already, or the system has none of this kind
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
@@ -72,7 +72,7 @@ def _find_largest(workbook: CalamineWorkbook, names: list[str]) -> tuple[str, li
 
 
 def _convert(cell: Any) -> Any:
-    """Return the form in JSON of a date, a time or a duration."""
+    """Convert a date to `[days since 1970, text]`, and a time or duration to text."""
     if isinstance(cell, datetime.datetime):
         return [(cell - datetime.datetime(1970, 1, 1)).total_seconds() / 86400, str(cell)]
     if isinstance(cell, datetime.date):

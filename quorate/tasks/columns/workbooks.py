@@ -1,4 +1,4 @@
-"""Tables in workbooks of spreadsheet programs, which know numbers and dates from text: .xlsx, .xlsb, .xls and .ods."""
+"""Reads tables from workbooks (.xlsx, .xlsb, .xls and .ods), which store numbers and dates apart from text."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     """Read a sheet of a workbook.
 
     Args:
-        sheet: its name; "": the visible one with most cells, which is noted if there are others.
-        names: of all columns, if there may be no header.
+        sheet: the sheet's name; "": the visible sheet with the most cells, with a note if there are others.
+        names: the names of all columns, for a sheet that may have no header.
         locate: finds the header.
 
     Raises:
@@ -87,7 +87,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
 
 
 def _mark_uncomputed(rows: dict[int, list[Any]], numbers: list[int], cells: list[list[int]], width: int) -> list[int]:
-    """Write `UNCOMPUTED` into some cells, and return the numbers of the table's rows that have other cells, too."""
+    """Set the listed formula cells to `UNCOMPUTED`, and return the numbers of the rows that still have real values."""
     for number, place in cells:
         if number in rows and place < width:
             rows[number][place] = UNCOMPUTED
@@ -95,7 +95,7 @@ def _mark_uncomputed(rows: dict[int, list[Any]], numbers: list[int], cells: list
 
 
 def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[Any]]]:
-    """Return the name and size of a sheet, and its rows that are not empty by number; see `workbook_process`."""
+    """Read a sheet in a subprocess; return its metadata, and its non-empty rows by number. See `workbook_process`."""
     content = _read_content(path)
     memory = min(limits.machine_memory(), limits.WORKBOOK_BYTES + limits.WORKBOOK_RATIO * len(content))
     seconds = limits.WORKBOOK_SECONDS + limits.WORKBOOK_SECONDS_PER_MB * len(content) // 10**6
@@ -128,7 +128,7 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
 
 def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedProcess[bytes]:
     """Run the script that reads a workbook, and kill it if it hangs: a sleeping process never reaches its CPU limit."""
-    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: the modules beside the script hide no others
+    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: modules in the script's folder must not shadow others
     # Rust deadlocks if it has no memory for the backtrace of a failed allocation.
     environment = os.environ | {"RUST_BACKTRACE": "0", "RUST_LIB_BACKTRACE": "0"}
     ended, hangs, pipe = threading.Event(), threading.Event(), subprocess.PIPE
@@ -153,7 +153,7 @@ def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedP
 
 
 def _read_content(path: Path) -> bytes:
-    """Return the bytes of a workbook, unless the sizes that it declares are beyond the limits."""
+    """Return a workbook's bytes, after checking its declared sizes against the limits."""
     with open_file(path) as file:
         size = expanded = file.seek(0, io.SEEK_END)
         if zipfile.is_zipfile(file):
@@ -177,7 +177,7 @@ def _written(cell: Any) -> str:
 
 
 def _cells(column: list[Any]) -> Cells:
-    """Return a column, whose texts, numbers and dates are apart."""
+    """Convert a sheet's column to `Cells`, separating texts, numbers and dates."""
     text, numbers, dates = list[str | None](), list[float | None](), list[float | None]()
     for cell in column:
         is_number = isinstance(cell, int | float) and not isinstance(cell, bool)

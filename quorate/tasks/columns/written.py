@@ -1,6 +1,7 @@
-"""Numbers and dates as people write them: with units, currencies and thousands, in the forms of several countries.
+"""Parses numbers and dates as people write them: with units, currencies and thousands separators, in several locales.
 
-A whole column decides what its cells mean: `1.625` stands for two numbers, but not below `12.5` or `1.234.567`.
+The whole column resolves ambiguous cells: `1.625` could be two different numbers, but not in a column that also has
+`12.5` or `1.234.567`.
 """
 
 from __future__ import annotations
@@ -53,18 +54,19 @@ _ESCAPE = re.compile(r"[\x1b\x9b]")  # begins a sequence for terminals, such as 
 _OLD_FORMS = ("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%d. %B %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y")
 _SAMPLE, _LEAST = 1000, 0.5  # cells that show whether a column can hold numbers, and the share that must look so
 FIRST_YEAR = 1931
-"""The earliest year that two digits stand for, unless a column's settings name another."""
+"""The earliest year that a two-digit year can mean, unless a column's settings name another."""
 _MANY_DAYS = 15  # different numbers that are more likely days of a month than years
 
 
 class Numbers(NamedTuple):
-    """A column that holds numbers.
+    """The result of parsing a column as numbers.
 
     Args:
-        values: (n,), Float64; null where a cell is none.
+        values: (n,), Float64; null where a cell is not a number.
         point: the decimal mark, "." or ",".
-        unclear: a cell that means another number with the other mark, if nothing in the column tells which; else None.
-        units: what stands beside the numbers; "" for none.
+        unclear: an example cell whose value depends on the decimal mark, if the column does not determine it; else
+            None.
+        units: the distinct units written with the numbers; "" for no unit.
     """
 
     values: pl.Series
@@ -74,12 +76,13 @@ class Numbers(NamedTuple):
 
 
 class Dates(NamedTuple):
-    """A column that holds dates.
+    """The result of parsing a column as dates.
 
     Args:
-        values: (n,), Float64, days since 1970; null where a cell is none.
+        values: (n,), Float64, days since 1970; null where a cell is not a date.
         order: "year first", "day first" or "month first".
-        unclear: a cell that is another date if the month comes first, if nothing in the column tells which; else None.
+        unclear: an example cell that could be day first or month first, if the column does not determine the order;
+            else None.
         short_years: the different years that were written with two digits, ascending.
         may_begin_with_year: a cell such as `24-05-31`, if the column fits that order better; else None.
     """
@@ -92,14 +95,15 @@ class Dates(NamedTuple):
 
 
 def looks_like_number(cell: str) -> bool:
-    """Return whether a cell begins and ends as numbers and dates do, whatever their country."""
+    """Return whether a cell looks like a number or a date, in any locale."""
     return _LIKE_NUMBER.fullmatch(cell.strip()) is not None and not _ESCAPE.search(cell)
 
 
 def unambiguous_numbers(text: pl.Series) -> pl.Series | None:
-    """Return a column of numbers as programs write them, (n,), Float64; null where a value is missing.
+    """Parse a column of plain, machine-formatted numbers as (n,) Float64, with null for missing values.
 
-    None if a cell is something else, or all can mean other numbers, or if some are codes such as `0012`.
+    Return None if a cell is not such a number, if the dots could be thousands separators, or if some cells are codes
+    such as `0012`.
     """
     sample = _sample(text)
     numbers = sample.filter(sample.cast(pl.Float64, strict=False).is_not_null())
@@ -119,7 +123,7 @@ def unambiguous_numbers(text: pl.Series) -> pl.Series | None:
 
 
 def _sample(text: pl.Series) -> pl.Series:
-    """Return some cells from the whole length of a column."""
+    """Return an evenly spaced sample of a column's non-null cells."""
     present = text.drop_nulls()
     return present.gather_every(max(1, len(present) // _SAMPLE))
 
@@ -131,7 +135,7 @@ def mostly_numbers(text: pl.Series) -> bool:
 
 
 def read_numbers(text: pl.Series, point: str = "") -> Numbers:
-    """Read a column as numbers.
+    """Parse a column of text as numbers, detecting the decimal mark, signs and units.
 
     Args:
         text: (n,), strings without blanks around them, or an Enum of them; null where a value is missing.
@@ -176,12 +180,12 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
 
 
 def read_dates(text: pl.Series, order: str = "", first_year: int = FIRST_YEAR) -> Dates:
-    """Read a column as dates.
+    """Parse a column of text as dates, detecting the order of day, month and year.
 
     Args:
         text: (n,), strings without blanks around them, or an Enum of them; null where a value is missing.
         order: "day first", "month first" or "year first", if it is known.
-        first_year: the earliest year that two digits stand for.
+        first_year: the earliest year that a two-digit year can mean.
     """
     if isinstance(text.dtype, pl.Enum):
         dates = read_dates(text.dtype.categories, order, first_year)
@@ -198,7 +202,7 @@ def read_dates(text: pl.Series, order: str = "", first_year: int = FIRST_YEAR) -
 
 
 def _replace_month_names(text: pl.Series) -> pl.Series:
-    """Return dates with English names of months in the form `1.3.85`; null for other texts."""
+    """Rewrite dates with English month names in the numeric form `1.3.85`; other texts become null."""
     month = pl.col("month").str.to_lowercase().replace_strict(_MONTH_NUMBERS, default=None, return_dtype=pl.Int32)
     time = pl.col("time").str.replace("^:", " ").fill_null("")
     numeric = pl.format("{}.{}.{}{}", "day", month, "year", time)
@@ -238,7 +242,7 @@ def _read_numeric_dates(text: pl.Series, order: str, first_year: int) -> Dates:
 
 
 def _fits_year_first(parts: pl.DataFrame, a: pl.Series, b: pl.Series, c: pl.Series) -> bool:
-    """Return whether three numbers of two digits each are more likely year, month and day than in another order."""
+    """Return whether dates with three two-digit parts are more likely year-month-day than in another order."""
     is_short = all(bool((parts[name].str.len_chars() == 2).all()) for name in "abc")
     if not is_short or not (b.is_between(1, 12) & c.is_between(1, 31)).all():
         return False

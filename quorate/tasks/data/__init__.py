@@ -26,7 +26,9 @@ _readable: ContextVar[bool] = ContextVar("readable", default=False)
 
 @contextmanager
 def readable() -> Iterator[None]:
-    """Have samples tried when a task is loaded, while the context lasts: once for a run, and not by each process."""
+    """Within the context, loading a task also checks that its samples can be read. A run enters it once, so that its
+    processes don't each repeat the check.
+    """
     token = _readable.set(True)
     try:
         yield
@@ -35,7 +37,7 @@ def readable() -> Iterator[None]:
 
 
 def must_be_readable() -> bool:
-    """Return whether tasks with damaged samples are refused now; see `readable`."""
+    """Return whether loading a task should currently check for damaged samples; see `readable`."""
     return _readable.get()
 
 
@@ -60,9 +62,9 @@ class Data:
     columns: Sequence[str] | None = field(default=None, init=False, repr=False, compare=False)
     """The names of the inputs' columns, if x was a data frame."""
     damage: Any = field(default=None, init=False, repr=False, compare=False)
-    """What was left out; see `quorate.tasks.data.damaged.Damage`."""
+    """The damaged samples that were left out; see `quorate.tasks.data.damaged.Damage`."""
     origins: Tensor | None = field(default=None, init=False, repr=False, compare=False)
-    """(n, k), from whom the samples come, at a site; see `quorate.tasks.data_gate.people`."""
+    """The people from whom each sample comes, (n, k), when read at a site; see `quorate.tasks.data_gate.people`."""
     has_copies: bool = field(default=False, init=False, repr=False, compare=False)
     """Whether the indices of a DataLoader's sampler have repeated some samples."""
     device: torch.device = field(default=torch.device("cpu"), init=False, repr=False, compare=False)
@@ -71,7 +73,7 @@ class Data:
     in_memory: ClassVar[bool] = True
     """Whether all samples are in the tensors `x` and `y`."""
     absent: ClassVar[bool] = False
-    """Whether this machine has no samples: those here only show the shapes."""
+    """Whether this machine lacks the real samples, and holds only placeholders that show their shapes."""
     of_parties: ClassVar[bool] = False
     """Whether other machines may have some columns of the samples."""
     read_ahead: ClassVar[int] = 0
@@ -98,18 +100,18 @@ class Data:
         return len(self.x)
 
     def require_all(self) -> None:
-        """Refuse data of which this machine lacks a part, for a run that needs them all here.
+        """Raise if part of the data is missing on this machine; called by runs that need all of it locally.
 
         Raises:
             DataError: naming the missing file.
         """
 
     def to(self, device: torch.device | str) -> Data:
-        """Return the samples on a device, without their owners."""
+        """Return a copy with all samples moved to a device, and without `key`."""
         return Data(self.x.to(device), self.y.to(device), None, self.sampling_weights).set_origins(self.origins)
 
     def with_device(self, device: torch.device | str) -> Data:
-        """Return the samples without their owners; they stay on the CPU, and `take` moves each batch to a device."""
+        """Return a copy without `key` whose samples stay on the CPU, and whose `take` moves each batch to a device."""
         held = self.to("cpu")
         if torch.device(device) != held.device:
             held = copy(held)
@@ -121,11 +123,11 @@ class Data:
         return (x, y) if self.device.type == "cpu" else (to_device(x, self.device), to_device(y, self.device))
 
     def set_origins(self, origins: Tensor | None, positions: Tensor | None = None) -> Self:
-        """Record from whom these samples come, and return them.
+        """Record the people from whom these samples come, and return `self`.
 
         Args:
-            origins: (m, k), of the rows or samples from which these were taken; None: they are not known.
-            positions: of these among them, or a mask (m,); None: all.
+            origins: (m, k), the origins of the rows from which these samples were taken; None if they are unknown.
+            positions: indices of these samples among the m rows, or a mask (m,); None: all.
         """
         if origins is not None:
             object.__setattr__(self, "origins", origins if positions is None else origins[positions])
@@ -137,30 +139,32 @@ class Data:
         Args:
             indices: (b,), positions in the data.
             rand: the run's random stream; only samples that are read one by one use it.
-            stream: names of the batch's stream below it.
+            stream: names that identify the batch's substream of `rand`.
         """
         return self.move_batch(self.x[indices], self.y[indices])
 
     def digest(self) -> str | None:
-        """Return a digest by which changed data are noticed; None if that would take long.
+        """Return a hash of the data, used to detect changes; None if hashing would take too long.
 
-        Of more than 256 MB, it covers the targets and evenly spread samples.
+        Above 256 MB, it covers the targets and an evenly spaced subset of the inputs.
         """
         return digest_of(self.x[:: digest_stride(self.x.numel() * self.x.element_size())], self.y)
 
     def expect(self, indices: Tensor, rand: Rand, stream: Sequence[str | int]) -> None:
-        """Prepare for a call of `take` with the same arguments; samples in memory need no preparation."""
+        """Prefetch a batch for a later `take` with the same arguments; does nothing for samples in memory."""
 
     def batches(self, size: int) -> Iterator[tuple[Any, Any]]:
         """Yield all samples in their order, in batches of at most `size`, for an evaluation."""
         return zip(self.x.split(size), self.y.split(size), strict=True)
 
     def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
-        """Return some samples as one batch; one by one, if they can't be stacked."""
+        """Return the samples at `indices` as a list of batches: one batch, or one per sample if they can't be
+        stacked.
+        """
         return [self.take(indices, Rand(0), ("evaluation",))]
 
     def find_padding(self) -> float | None:
-        """Return the value with which the targets of short samples are filled up in a batch; None if there is none."""
+        """Return the value that pads the targets of short samples in a batch; None if there is no padding."""
         return None
 
 
@@ -171,7 +175,7 @@ class CompactData(Data):
     Batches and the digest are those of `Data(x.long(), y * weight)`. Models and the loss take both forms.
 
     Args:
-        weight: the value of y in a batch where a token is learnt.
+        weight: the value of y in a batch at the tokens that count in the loss.
     """
 
     weight: float = 1.0
@@ -195,12 +199,12 @@ class CompactData(Data):
 
 
 def digest_stride(size: int) -> int:
-    """Return every how many samples are covered by a digest of so many bytes of inputs."""
+    """Return the stride at which samples are hashed, so that inputs of `size` bytes stay within the hashing limit."""
     return max(1, -(-size // _HASHED))
 
 
 def digest_of(*tensors: Tensor) -> str:
-    """Return a digest of the bits of tensors."""
+    """Return a hex digest of the tensors' raw bytes."""
     hashed = blake2b(digest_size=16)
     for part in tensors:
         hashed.update(part.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
@@ -208,7 +212,7 @@ def digest_of(*tensors: Tensor) -> str:
 
 
 def epoch_order(n: int, generator: torch.Generator, weights: Tensor | None = None) -> Tensor:
-    """Return the positions (n,) of an epoch's samples: a permutation; with sampling weights (n,), draws."""
+    """Return an epoch's sample indices (n,): a permutation or, with sampling weights (n,), draws with replacement."""
     if weights is None or not n or not bool(weights.any()):
         return torch.randperm(n, generator=generator)
     return torch.multinomial(weights, n, replacement=True, generator=generator)
@@ -224,7 +228,7 @@ def to_device(value: Any, device: torch.device | str) -> Any:
 
 
 def _numbers_of_frame(given: Any) -> Any:
-    """Return a pandas frame whose columns are numbers of several types, as `get_dummies` makes them, as one array."""
+    """Convert a pandas frame with mixed numeric dtypes to a float64 array; return anything else unchanged."""
     kinds = (
         {getattr(each, "kind", "O") for each in getattr(given, "dtypes", ())} if hasattr(given, "columns") else set()
     )
@@ -232,11 +236,11 @@ def _numbers_of_frame(given: Any) -> Any:
 
 
 def as_tensor(given: Any, name: str) -> Tensor:
-    """Return numbers as a tensor: floats in torch's default dtype, integers as int64.
+    """Convert array-like data to a tensor: floats in torch's default dtype, integers as int64.
 
     Args:
         given: an array, a data frame or a list.
-        name: of the argument, for errors.
+        name: the argument's name, for error messages.
 
     Raises:
         DataError: if it does not hold numbers.

@@ -1,4 +1,4 @@
-"""Data that this machine does not have, for a task whose model is known without them."""
+"""Placeholders for data that this machine does not have, for tasks whose model can be built without them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _unwanted = ContextVar("unwanted", default=False)
 
 @contextmanager
 def without_data() -> Iterator[None]:
-    """While the context lasts, tasks that call `require_wanted` take their data for absent."""
+    """Within the context, tasks that call `require_wanted` skip reading their data and treat it as absent."""
     token = _unwanted.set(True)
     try:
         yield
@@ -32,12 +32,12 @@ def require_wanted() -> None:
 
 
 class AbsentData(Data):
-    """Two samples of zeros, which show the shapes of inputs and targets.
+    """A placeholder for missing data: two all-zero samples that show the shapes of inputs and targets.
 
     Args:
-        like: inputs (0, ...).
-        y: targets (0, ...).
-        error: why the data can't be read.
+        like: an empty tensor (0, ...) with the inputs' shape and dtype.
+        y: an empty tensor (0, ...) with the targets' shape and dtype.
+        error: the error that explains why the data can't be read.
     """
 
     absent = True
@@ -47,16 +47,12 @@ class AbsentData(Data):
         object.__setattr__(self, "_error", error)
 
     def require_all(self) -> None:
-        """Refuse to train.
-
-        Raises:
-            DataError: why the data can't be read.
-        """
+        """Raise the stored `DataError` that explains why the data can't be read."""
         error: DataError = self.__dict__["_error"]
         raise error
 
 
 def absent(inputs: int, dtype: torch.dtype, error: DataError) -> tuple[Data, Data]:
-    """Return training data of a number of inputs that are absent, and test data without a sample."""
+    """Return placeholder training data with `inputs` features, and empty test data."""
     x, y = torch.zeros(0, inputs), torch.zeros(0, dtype=dtype)
     return AbsentData(x, y, error), Data(x, y)

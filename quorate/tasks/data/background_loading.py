@@ -1,4 +1,4 @@
-"""Batches that background processes read before they are needed."""
+"""Prefetches batches in background processes."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ _read: Read | None = None  # in a background process
 
 
 class BackgroundLoader:
-    """Reads batches ahead.
+    """Prefetches batches in a pool of background processes.
 
     Args:
-        read: reads a batch; it is copied to the processes once.
+        read: function that reads a batch; it is copied to the processes once.
         workers: number of processes.
 
     Raises:
-        Exception: of any type, if `read` can't be pickled.
+        Exception: if `read` can't be pickled; the exception may be of any type.
     """
 
     def __init__(self, read: Read, workers: int) -> None:
@@ -52,21 +52,23 @@ class BackgroundLoader:
                 raise
             if not _is_main_guarded():
                 raise DataError(
-                    "they would run the script again, which defines the data set; put the training below"
-                    ' `if __name__ == "__main__":`, or the data set into a module'
+                    "background processes would re-run the script that defines the data set; put the training below `if"
+                    ' __name__ == "__main__":`, or move the data set into a module'
                 ) from error
             self._pool = _start_pool(read, workers, SpawnContext())
         weakref.finalize(self, self._pool.shutdown, wait=False, cancel_futures=True)
 
     def expect(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> None:
-        """Start to read a batch, unless that was done before."""
+        """Start reading a batch in the background, unless it is already pending."""
         key = (seed, stream, tuple(indices.tolist()))
         if key not in self._pending:
             with _reported():
                 self._pending[key] = self._pool.submit(_read_here, indices.clone(), seed, stream)
 
     def take(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> tuple[bool, Any]:
-        """Return whether a batch was expected, and the batch."""
+        """Return (True, batch) for a batch that was prefetched with `expect`, waiting if necessary; else (False,
+        None).
+        """
         pending = self._pending.pop((seed, stream, tuple(indices.tolist())), None)
         with _reported():
             return (False, None) if pending is None else (True, pending.result())
@@ -100,7 +102,7 @@ def _start_pool(read: Read, workers: int, context: SpawnContext) -> ProcessPoolE
 
 
 def _is_main_guarded() -> bool:
-    """Return whether the main script is at a line below `if __name__ == "__main__":`, so that it can be imported."""
+    """Return whether the main script is currently executing inside its `if __name__ == "__main__":` block."""
     main, frame = vars(sys.modules["__main__"]), sys._current_frames().get(threading.main_thread().ident or 0)
     lines = [line for each, line in traceback.walk_stack(frame) if each.f_globals is main]
     try:
@@ -113,7 +115,7 @@ def _is_main_guarded() -> bool:
 
 @contextmanager
 def _reported() -> Iterator[None]:
-    """Raise a DataError if a background process has ended, unless the run is being stopped."""
+    """Convert the death of a background process into a `DataError`, unless the run is being stopped."""
     try:
         yield
     except BrokenProcessPool as error:
@@ -121,11 +123,12 @@ def _reported() -> Iterator[None]:
             return
         raise DataError(
             "a background process that reads the training data has ended",
-            "was it short of memory? With `num_workers=0` in the DataLoader, there is none",
+            "it may have run out of memory; `num_workers=0` in the DataLoader avoids background processes",
         ) from error
 
 
 def _begin(_: OwnFiles, read: Read) -> None:
+    """Initialize a background process: store `read`, ignore Ctrl-C, exit with the parent, and use one thread."""
     global _read
     _read = read
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # it goes to the whole process group; the training ends this process
@@ -134,5 +137,6 @@ def _begin(_: OwnFiles, read: Read) -> None:
 
 
 def _read_here(indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
+    """Read one batch inside a background process."""
     assert _read is not None
     return _read(indices, seed, stream)

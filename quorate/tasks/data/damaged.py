@@ -1,8 +1,8 @@
-"""Damaged samples: how to find them before a run, and to train without them.
+"""Finds damaged samples before a run, and leaves them out of training.
 
-To find all takes as long as to read the data once, so that only `skip = true` in [task] does it. The run stores their
-numbers in its recipe, where all its processes, and a resumption, find them. Otherwise, samples are tried for some
-seconds, and a run whose data are damaged is refused.
+Finding all of them takes a full pass over the data, so only `skip = true` in [task] does it. The run stores their
+indices in its recipe, where all its processes and a resumed run find them. Without `skip`, samples are spot-checked for
+a few seconds, and a run with damaged data is refused.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from quorate.tasks.data.samples import Reader, Samples, subset
 from quorate.tasks.data_gate import DataRefused, get_gate
 
 Skip = bool | dict[str, list[int]]
-"""Whether to leave out damaged samples; or their numbers, of "train" and of "test"."""
+"""Whether to leave out damaged samples; or the indices of the samples to leave out, under "train" and "test"."""
 _SECONDS = 5.0  # for which a run without `skip` tries its samples
 _MOST_TRIED = 100_000  # samples
 _BATCH = 64
@@ -42,12 +42,12 @@ class DamagedSamples(DataError):
 
 @dataclass(frozen=True)
 class Damage:
-    """What is wrong with some samples.
+    """The damaged samples of a data set, with the reasons.
 
     Args:
-        reasons: by the sample's position.
+        reasons: the problem with each damaged sample, by index.
         tried: number of samples that were read.
-        samples: number of all.
+        samples: total number of samples.
     """
 
     reasons: Mapping[int, str]
@@ -62,10 +62,10 @@ class Damage:
 
 
 def settled(task: Task, skip: Skip) -> Task:
-    """Return a task without its damaged samples.
+    """Return the task without its damaged samples; with `skip` False, at most spot-check that they can be read.
 
     Args:
-        skip: see `Skip`.
+        skip: True to find and drop damaged samples, False to keep all, or the indices to drop; see `Skip`.
 
     Raises:
         RecipeError: if the data can't be divided into samples.
@@ -76,7 +76,9 @@ def settled(task: Task, skip: Skip) -> Task:
             _require_readable(task)
         return task
     if not all(type(each) in (Data, Samples, CompactData) for each in (task.train, task.test)):
-        raise RecipeError(f"`{SKIP}` is for data with a sample in each row, unlike this task's", f"leave out `{SKIP}`")
+        raise RecipeError(
+            f"`{SKIP}` needs data with one sample per row, which this task does not have", f"leave out `{SKIP}`"
+        )
     without, skipped = {}, dict[str, list[int]]()
     for name in ("train", "test"):
         data: Data = getattr(task, name)
@@ -95,13 +97,13 @@ def settled(task: Task, skip: Skip) -> Task:
 
 
 def damage_of(task: Any) -> dict[str, Damage]:
-    """Return what was left out of a task's data, by "train" and "test"."""
+    """Return the `Damage` that was left out of a task's data, under "train" and "test"."""
     found = {name: getattr(getattr(task, name, None), "damage", None) for name in ("train", "test")}
     return {name: damage for name, damage in found.items() if damage is not None}
 
 
 def facts_of(task: Any) -> dict[str, Any]:
-    """Return the entry of `run.json` on what was left out; {} if nothing was."""
+    """Return the `run.json` entry on a task's skipped samples; {} if none were skipped."""
     found = {
         name: {"count": len(damage.reasons), "of": damage.samples, "first": str(damage)}
         for name, damage in damage_of(task).items()
@@ -110,7 +112,7 @@ def facts_of(task: Any) -> dict[str, Any]:
 
 
 def lines_of(skipped: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return a line each on the training and the test samples that were left out, as `run.json` holds them."""
+    """Format the `skipped` entry of `run.json` as one line each for the training and the test samples."""
     names = {"train": "training", "test": "test"}
     return [
         f"{each['count']:,} of {each['of']:,} {names.get(name, name)} samples: {each['first']}"
@@ -119,10 +121,10 @@ def lines_of(skipped: Mapping[str, Mapping[str, Any]]) -> list[str]:
 
 
 def _require_readable(task: Task) -> None:
-    """Refuse training data of which a sample can't be read, and warn of such test data.
+    """Spot-check the samples: raise if a training sample can't be read, and warn if a test sample can't.
 
     Raises:
-        DamagedSamples: with their numbers.
+        DamagedSamples: if training samples can't be read; the message lists their indices.
     """
     for name in ("train", "test"):
         data: Data = getattr(task, name)
@@ -140,14 +142,14 @@ def _require_readable(task: Task) -> None:
 
 
 def find(data: Data, seconds: float = inf) -> Damage:
-    """Read samples once, and return which are damaged.
+    """Read the samples once, and return which of them are damaged.
 
-    These can't be read, or are None. If all are read, also those that hold NaN or infinity, or whose shape differs from
-    that of most others, although they are stacked.
+    A sample is damaged if it can't be read or is None. In a full scan, it is also damaged if it contains NaN or
+    infinity, or if samples are stacked and its shape differs from that of most others.
 
     Args:
-        seconds: after which no more samples are read; then they are tried in random order, as those of an incomplete
-            copy are damaged at its end.
+        seconds: time limit. With a limit, samples are tried in random order, because an incomplete copy of a data set
+            is damaged at its end.
     """
     count = len(data)
     if not isinstance(data, Samples):
@@ -182,11 +184,11 @@ def find(data: Data, seconds: float = inf) -> Damage:
 
 @dataclass
 class _Trial:
-    """Reads samples, and returns for each what is wrong with it, and its shapes.
+    """A callable that reads samples, and returns (problem or None, shapes) for each.
 
     Args:
-        stacks: samples are stacked, so that they must be numbers, with equal shapes.
-        thorough: see `find`.
+        stacks: whether samples are stacked into batches, so that they must be numeric and of equal shape.
+        thorough: whether this is a full scan; see `find`.
     """
 
     read: Reader
@@ -197,6 +199,7 @@ class _Trial:
         return [self._tried(index) for index in indices.split(1)]
 
     def _tried(self, index: Tensor) -> tuple[str | None, Any]:
+        """Read one sample, and return (None, shapes) if it is fine, or (problem, None)."""
         try:
             read = self.read(index, 0, ("trial",))
             sample = read if self.read.takes_lists else read[0]
@@ -212,7 +215,7 @@ class _Trial:
 
 
 def _tried(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tuple[Tensor, Any]]:
-    """Yield positions with what a trial returns for them; by background processes, if samples have any."""
+    """Yield each group of indices with the trial's results for it, using background processes if `workers` > 0."""
     if not workers or get_gate() is not None:  # a site's gate does not hold in other processes
         yield from ((part, trial(part, 0, ())) for part in parts)
         return
@@ -234,7 +237,7 @@ def _unchanged(samples: Any) -> Any:
 
 
 def _odd(shapes: Mapping[int, Any]) -> dict[int, str]:
-    """Return the samples whose shapes are not those of most, if most have the same."""
+    """Return a reason for each sample whose shape differs from the majority's; {} if there is no majority."""
     ((usual, times),) = Counter(shapes.values()).most_common(1) or [(None, 0)]
     if times == len(shapes) or 2 * times <= len(shapes):
         return {}

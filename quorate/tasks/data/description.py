@@ -1,7 +1,7 @@
-"""Descriptions of data by column: sites compare them before they train one model, and so notice other codes and units.
+"""Per-column summaries of data, which sites compare before training together to detect different codes and units.
 
-A description holds no row. What it says is true of several rows each: the values of a column, if it has few different
-ones, and quantiles with two digits.
+A description contains no individual row. Each of its facts covers several rows: a column's values if it has few
+distinct ones, and quantiles rounded to two digits.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from quorate.core.prng import Rand
 from quorate.tasks.data import Data
 
 LEAST = 20
-"""Rows of which quantiles are given, at least."""
+"""The minimum number of rows for which quantiles are disclosed."""
 LEAST_OF_VALUE = 5
-"""Rows with the same value, at least, if the value is given to others."""
+"""The minimum number of rows that must share a value for it to be disclosed to others."""
 MOST_COLUMNS = 1000
 _MOST_VALUES = 100  # different ones; a column with more holds numbers, not codes
-_OFTEN = 0.05  # share of the rows that have a value, from which on it is no exception
+_OFTEN = 0.05  # fraction of the rows from which a value counts as common
 _ENTRIES = 500_000  # that quantiles are computed from
 _READ = 64  # samples, if they are read one by one
 OTHER_UNIT = 8.0
-"""A factor between two sites that no difference between their people explains."""
+"""A factor between two sites' values that differences between their populations can't explain."""
 _SUSPICIOUS = 1.8  # the same, if all quantiles have it: 2.2 pounds are a kilogram
 _SHOWN = 10  # values or names in a message
 
@@ -36,13 +36,13 @@ Quantiles = tuple[float, float, float]
 
 
 class Column(BaseModel):
-    """A column of the inputs, or the targets.
+    """A summary of one input column, or of the targets.
 
     Args:
-        name: as in the data frame; `x[:, 2]` without one.
-        values: that it has, ascending; () if there are many, or one of them is too rare to be given.
-        shares: of the rows, for each value.
-        quantiles: at 0.1, 0.5 and 0.9; None for few rows.
+        name: the column's name in the data frame, or e.g. `x[:, 2]` without one.
+        values: the distinct values, ascending; () if there are many, or one of them is too rare to be disclosed.
+        shares: the fraction of the rows that has each value.
+        quantiles: the 0.1, 0.5 and 0.9 quantiles; None if there are too few rows.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -54,16 +54,16 @@ class Column(BaseModel):
 
     @property
     def frequent(self) -> tuple[float, ...]:
-        """The values that are no exceptions."""
+        """The values that occur in at least 5 % of the rows."""
         return tuple(value for value, share in zip(self.values, self.shares, strict=False) if share >= _OFTEN)
 
 
 class Description(BaseModel):
-    """What others need to know of data to notice that theirs differ.
+    """A summary of a site's data, with which other sites can detect that theirs differ.
 
     Args:
-        names: of the columns of a data frame, in their order; () without one.
-        columns: of the inputs, as far as they are numbers, and `y`, the targets.
+        names: the data frame's column names, in order; () without a data frame.
+        columns: summaries of the numeric input columns, and of `y`, the targets.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -76,10 +76,11 @@ class Difference(NamedTuple):
     """A difference between the data of a site and those of others.
 
     Args:
-        public: what others may know of it: which column, but no value.
-        problem: the same with the values, for the site itself.
+        public: a description that may be shared: it names the column, but no value.
+        problem: the description with the values, for the site itself.
         hint: what to do.
-        how: "impossible": no model can be trained on both; "unlikely": hardly anybody wants that; "odd": worth a look.
+        how: the severity. "impossible": no model can be trained on both; "unlikely": almost certainly a mistake; "odd":
+            worth a look.
     """
 
     public: str
@@ -89,11 +90,11 @@ class Difference(NamedTuple):
 
 
 def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> Description | None:
-    """Describe data; None if they have too many columns, or can't be read.
+    """Summarize data column by column; None if there are too many columns, or the data can't be read.
 
     Args:
-        rows: (n,), positions of those that count; None: all.
-        shared: it is for others, so that rare values are left out.
+        rows: (n,), indices of the rows to describe; None: all.
+        shared: whether the description is for other sites, so that rare values are left out.
     """
     names = tuple(data.columns or ())
     if len(names) > MOST_COLUMNS or any(len(each) > 200 for each in names):
@@ -121,6 +122,9 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
 
 
 def _column(name: str, numbers: Tensor, least: int) -> Column:
+    """Summarize a column by its quantiles and, if it has few values with at least `least` rows each, their
+    frequencies.
+    """
     numbers = numbers[numbers.isfinite()].double()
     values, counts = numbers.unique(return_counts=True)
     if not 0 < len(values) <= _MOST_VALUES or int(counts.min()) < least:
@@ -130,6 +134,7 @@ def _column(name: str, numbers: Tensor, least: int) -> Column:
 
 
 def _quantiles(numbers: Tensor) -> Quantiles | None:
+    """Return the 0.1, 0.5 and 0.9 quantiles, rounded to two digits; None if there are too few finite values."""
     numbers = numbers[numbers.isfinite()].double().sort().values
     if len(numbers) < LEAST:
         return None
@@ -142,7 +147,7 @@ def _rounded(number: float) -> float:
 
 
 def differences(own: Description, others: Description) -> list[Difference]:
-    """Compare a site's data with those of others, and return what differs more than people do."""
+    """Compare a site's data with other sites', and return the differences too large for sampling variation."""
     if own.names and others.names and (found := _other_names(own.names, others.names)):
         return [found]
     known = {_normal(each.name): each for each in others.columns}
@@ -155,6 +160,7 @@ def _normal(name: str) -> str:
 
 
 def _other_names(own: Sequence[str], others: Sequence[str]) -> Difference | None:
+    """Return a `Difference` if this site's table has missing, extra or reordered columns; else None."""
     mine, theirs = [_normal(each) for each in own], [_normal(each) for each in others]
     missing = [name for name in others if _normal(name) not in mine]
     further = [name for name in own if _normal(name) not in theirs]
@@ -186,7 +192,7 @@ def _other_names(own: Sequence[str], others: Sequence[str]) -> Difference | None
 
 
 def _other_values(own: Column, others: Column) -> Difference | None:
-    """Compare the codes of a column: a site may have no rows with some of them, but then it has no others instead."""
+    """Return a `Difference` if a column uses other codes than at the other sites; merely lacking a code is fine."""
     unknown, missing = set(own.frequent) - set(others.values), set(others.frequent) - set(own.values)
     if not others.values or not unknown or (own.name != "y" and len(own.frequent) != len(others.frequent)):
         return None
@@ -194,12 +200,15 @@ def _other_values(own: Column, others: Column) -> Difference | None:
         return None
     text = f"`{own.name}` has the values {_numbers(own.values)} here, but {_numbers(others.values)} there"
     return Difference(
-        f"`{own.name}` has other values", text, "write the same codes as the others", "unlikely" if missing else "odd"
+        f"`{own.name}` has other values",
+        text,
+        "use the same codes as the other sites",
+        "unlikely" if missing else "odd",
     )
 
 
 def _other_scale(own: Column, others: Column) -> Difference | None:
-    """Compare the quantiles of a column: another unit multiplies all of them, or moves them far away."""
+    """Return a `Difference` if a column's quantiles suggest another unit: all scaled by one factor, or far apart."""
     if own.quantiles is None or others.quantiles is None:
         return None
     (low, _, high), (their_low, _, their_high) = own.quantiles, others.quantiles
@@ -214,7 +223,7 @@ def _other_scale(own: Column, others: Column) -> Difference | None:
     )
     factor = _size(own.quantiles) / _size(others.quantiles)
     return Difference(
-        f"`{own.name}` has another scale",
+        f"`{own.name}` has a different scale",
         text,
         "use the unit of the others",
         "unlikely" if max(factor, 1 / factor) >= OTHER_UNIT else "odd",
@@ -222,10 +231,10 @@ def _other_scale(own: Column, others: Column) -> Difference | None:
 
 
 def other_unit(own: Quantiles, others: Quantiles) -> float | None:
-    """Return by which factor all quantiles of a site are larger, if it is one that people's differences don't explain.
+    """Return the factor by which a site's quantiles exceed the others' if it suggests a different unit; else None.
 
     Args:
-        own: of numbers that differ, as the others'.
+        own: this site's quantiles; like the others', they must not all be equal.
     """
     ratios = [mine / theirs if mine * theirs > 0 else math.nan for mine, theirs in zip(own, others, strict=True)]
     factor = _size(own) / _size(others)
@@ -234,6 +243,7 @@ def other_unit(own: Quantiles, others: Quantiles) -> float | None:
 
 
 def _size(quantiles: Quantiles) -> float:
+    """Return the largest absolute value among the quantiles."""
     return max(-quantiles[0], quantiles[-1])
 
 

@@ -9,7 +9,8 @@ from torch import Tensor
 
 
 def first_not_finite(values: Any) -> tuple[int, str] | None:
-    """Return the first sample with a number that is not finite, and its place: (3, "nan in column 2").
+    """Return the index of the first sample with NaN or infinity and a description, e.g. (3, "nan in column 2"); or
+    None.
 
     Args:
         values: inputs or targets: a tensor (n, ...), or several in a tuple or mapping.

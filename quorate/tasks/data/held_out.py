@@ -1,4 +1,4 @@
-"""Divides samples into those for training and for the test, if their owner has not."""
+"""Splits samples into training and test sets, for data that come without a split."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from quorate.core.prng import Rand
 
 
 def divided(samples: int, share: float, name: str = "test") -> tuple[Tensor, Tensor]:
-    """Return the positions of training and test samples, ascending; they depend on nothing but the number of all.
+    """Return sorted training and test indices of a fixed pseudo-random split, which does not depend on the seed.
 
     Args:
-        share: of the samples for the test.
-        name: of the setting with the share, for errors.
+        share: the fraction of the samples that goes into the test set.
+        name: the name of the setting that holds `share`, for error messages.
 
     Raises:
         RecipeError: if the share is not between 0 and 1.
         DataError: if there are too few samples.
     """
     if not 0 < share < 1:
-        raise RecipeError(f"`{name}` is a share of the samples between 0 and 1; got {share}", f"{name} = 0.2")
+        raise RecipeError(f"`{name}` must be a fraction between 0 and 1; got {share}", f"{name} = 0.2")
     count = max(1, round(share * samples))
     if samples <= count:
-        raise DataError(f"there are {samples} samples, too few to train and to test", "add some")
+        raise DataError(f"there are {samples} samples, too few to train and to test", "add more samples")
     order, is_test = torch.randperm(samples, generator=Rand(0).fold("test samples").generator()), torch.zeros(samples)
     is_test[order[:count]] = 1
     return (is_test == 0).nonzero()[:, 0], is_test.nonzero()[:, 0]

@@ -1,4 +1,4 @@
-"""Files with a class each: in a folder for each class, or named in a table."""
+"""Lists files with their class labels, given either by a folder per class or by a table."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class LabelledFiles(NamedTuple):
     """Files and their classes.
 
     Args:
-        paths: of the files, which may be missing.
-        labels: (n,), the name of each one's class.
-        notes: what was assumed or left out.
+        paths: paths of the files, which may not exist.
+        labels: (n,), the class name of each file.
+        notes: remarks on what was assumed or left out.
     """
 
     paths: list[Path]
@@ -33,10 +33,10 @@ class LabelledFiles(NamedTuple):
 
 
 def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> LabelledFiles:
-    """Return the files of a folder that has a folder for each class.
+    """List the files below a folder that has one subfolder per class, labelled by the subfolder's name.
 
     Args:
-        suffixes: of the files, in lower case.
+        suffixes: the accepted file suffixes, in lower case.
 
     Raises:
         DataError: if there is no such folder, or it holds no such files in folders.
@@ -71,7 +71,7 @@ def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> Label
 
 
 def list_unlabelled(path: Path, suffixes: Sequence[str]) -> tuple[Path, list[Path]]:
-    """Return a folder and the files below it, relative to it; for a file, its folder and its name.
+    """Return a root folder and the relative paths of the matching files below it; for a file, its folder and name.
 
     Raises:
         DataError: if there is no such file or folder.
@@ -90,14 +90,14 @@ def list_unlabelled(path: Path, suffixes: Sequence[str]) -> tuple[Path, list[Pat
 def in_table(
     data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str, classes: Sequence[str] = ()
 ) -> LabelledFiles:
-    """Return the files that a table names.
+    """Read a table of file names and class labels, and return the labelled files.
 
     Args:
         file: the table, below the data folder.
         path: the column of the files' names.
         target: the column of their classes.
-        folder: below the data folder, where the files are; "": there.
-        classes: their names, if they are known; these are never read as missing values.
+        folder: the folder of the files, relative to the data folder; "": the data folder itself.
+        classes: the class names, if they are known; these are never read as missing values.
 
     Raises:
         DataError: if the table can't be read, or has no such columns.
@@ -110,7 +110,7 @@ def in_table(
 
 
 def labelled(rows: Rows, column: str, target: str) -> tuple[list[str | None], Column, list[str]]:
-    """Return texts of a table, and their classes, which are missing where a text is; and notes.
+    """Return a table's text column, its label column (null where the text is missing), and notes.
 
     Raises:
         DataError: if there are no such columns.

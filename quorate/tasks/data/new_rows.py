@@ -1,4 +1,4 @@
-"""Rows of a table for which a trained model is to predict, with their own keys."""
+"""Reads new table rows, with their identifying keys, for prediction by a trained model."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ _FLAGS = {"true": 1.0, "false": 0.0}
 
 
 class Decision(NamedTuple):
-    """How a model of two classes decides.
+    """The decision rule of a binary classifier.
 
     Args:
-        event: The index of the class that is the event.
-        threshold: The probability of the event from which on the decision is for it.
+        event: The index of the positive class.
+        threshold: The probability at or above which the positive class is predicted.
     """
 
     event: int
     threshold: float
 
     def apply(self, logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
-        """Return the event's probability and the decided class for logits (n, 2), by the names of these columns."""
+        """Return the output columns `event_probability` and `decision` for logits (n, 2)."""
         probability = logits.double().softmax(dim=1)[:, self.event]
         decided = torch.where(probability >= self.threshold, self.event, 1 - self.event)
         return {
@@ -45,7 +45,7 @@ class Decision(NamedTuple):
 
 
 class NewRows(NamedTuple):
-    """The rows of a table.
+    """New rows to predict for, encoded as model inputs.
 
     Args:
         x: (n, ...), the model's inputs.
@@ -53,8 +53,8 @@ class NewRows(NamedTuple):
         key: the name of the column with the keys; "" without any.
         keys: what identifies each row, as it is written in the table.
         classes: the labels as the training data have them, by class; None: classes are numbers.
-        is_table: otherwise, a file of arrays.
-        logits: the model's outputs are logits (n, classes), whose softmax is a probability.
+        is_table: whether the rows come from a table, rather than a file of arrays.
+        logits: whether the model's outputs are logits (n, classes), whose softmax gives probabilities.
         notes: what was assumed or left out.
         decision: the event and its threshold, if the model has two classes.
     """
@@ -75,7 +75,7 @@ class NewRows(NamedTuple):
 
 
 def read_new_rows(path: Path, train: Data) -> NewRows:
-    """Read the inputs of a model that was trained on a data frame, by the names of its columns.
+    """Read new rows for a model that was trained on a data frame, matching the columns by name.
 
     Raises:
         DataError: if a column is missing, or holds something else than numbers.
@@ -101,8 +101,8 @@ def own_keys(columns: ByName[Column], used: Collection[str], usual: str = "") ->
     """Return the name of the column that identifies the rows, and its cells; ("", []) if there is none.
 
     Args:
-        used: columns that are none.
-        usual: the column that identifies the training data; else it is the first with another value in each row.
+        used: the columns that the model uses, which can't be the key.
+        usual: the key column of the training data; without it, the first column whose values are all distinct is used.
     """
     inputs = set(map(normal, used))
     others = [each for each in columns.values() if normal(each.name) not in inputs and each.kind != "ignore"]
@@ -113,7 +113,7 @@ def own_keys(columns: ByName[Column], used: Collection[str], usual: str = "") ->
 
 
 def _numbers(column: Column) -> pl.Series | None:
-    """Return a column (n,), with NaN for missing values; flags are 0 and 1. None if it holds something else."""
+    """Return a column (n,) as floats, with NaN for missing values and 0/1 for booleans; None if it isn't numeric."""
     values = column.values
     if values.dtype == pl.String:
         values = values.str.to_lowercase().replace_strict(_FLAGS, default=None, return_dtype=pl.Float64)
@@ -127,5 +127,8 @@ def _question_scale(x: Tensor, train: Data) -> None:
     far = (most > _FAR * usual).nonzero()
     if len(far) and train.columns:
         name, reached, known = train.columns[int(far[0])], float(most[far[0]]), float(usual[far[0]])
-        text = f"`{name}` reaches {reached:g}, and in the training data {known:.3g}: normalise the columns alike"
+        text = (
+            f"`{name}` reaches {reached:g}, but only {known:.3g} in the training data: normalise the columns in the"
+            " same way"
+        )
         warnings.warn(QuorateWarning(text), stacklevel=3)

@@ -17,7 +17,7 @@ _MOST_READ = 512  # samples that are compared, if they are read one by one
 
 
 def has_repeats(data: Data, positions: Tensor) -> bool:
-    """Return whether the positions (n,) are known to name one example twice.
+    """Return whether the indices (n,) are known to refer to the same underlying example more than once.
 
     This follows samplers, `Subset`, `ConcatDataset` and lists to their sources, and reads no sample.
     """
@@ -62,6 +62,7 @@ def find_identical(data: Data) -> tuple[list[int], int]:
 
 
 def _contents(value: Any) -> Iterator[bytes]:
+    """Yield the raw bytes of every tensor or other value in a nested sample, for hashing."""
     if isinstance(value, Tensor):
         yield value.detach().cpu().to_dense().reshape(-1).contiguous().view(torch.uint8).numpy().tobytes()
     elif isinstance(value, Mapping | tuple | list):

@@ -23,7 +23,7 @@ class UnequalShapes(DataError):
 
 
 class Rows(Sequence[dict[str, Any]]):
-    """The rows of columns of equal length, such as a tokenizer's `BatchEncoding`."""
+    """A row-wise view of a mapping of equally long columns, such as a tokenizer's `BatchEncoding`."""
 
     def __init__(self, columns: Mapping[str, Any]) -> None:
         self._columns = {name: each.to_numpy() if hasattr(each, "iloc") else each for name, each in columns.items()}
@@ -41,7 +41,7 @@ class Rows(Sequence[dict[str, Any]]):
 
 
 def rows_of(given: Any) -> Any:
-    """Return columns with targets, or (columns, targets), as rows; anything else as it is."""
+    """Wrap a mapping of columns that includes targets, or (columns, targets), in `Rows`; return anything else as is."""
     if isinstance(given, tuple) and len(given) == 2 and isinstance(given[0], Mapping) and _is_column(given[1]):
         return Rows({**given[0], TARGETS[0]: given[1]})
     is_table = isinstance(given, Mapping) and all(map(_is_column, given.values()))
@@ -53,7 +53,7 @@ def _is_column(value: Any) -> bool:
 
 
 def is_splits(given: Any) -> bool:
-    """Return whether data are data sets by the name of their split, as a `DatasetDict` is."""
+    """Return whether the data are a mapping from split names to data sets, like a `DatasetDict`."""
     return isinstance(given, Mapping) and any(name in given for name in ("train", *_TEST_SPLITS))
 
 
@@ -75,10 +75,10 @@ def select_split(splits: Mapping[str, Any], what: str) -> str:
 
 
 def collate_samples(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
-    """Return the batch that `collate` makes of samples.
+    """Collate samples into a batch with `collate`.
 
-    Tokenized rows lose their columns of text, unless `collate` is the user's own. For torch's default, a row's lists of
-    numbers become tensors; it would return a list with a tensor for each position.
+    Text columns of tokenized rows are dropped, unless `collate` is the user's own. With torch's default, a row's lists
+    of numbers are first converted to tensors; otherwise it would return a list with a tensor for each position.
 
     Raises:
         UnequalShapes: if torch's default can't stack the samples.
@@ -106,13 +106,14 @@ def describe_unused_columns(dataset: Any, collate: Callable[[list[Any]], Any]) -
         return ""  # reading a sample of the user's own class may have effects
     unused = _list_unused_columns(dataset[0], collate)
     return (
-        f"the model does not get the columns without numbers: {', '.join(f'`{name}`' for name in unused)}"
+        f"non-numeric columns are not passed to the model: {', '.join(f'`{name}`' for name in unused)}"
         if unused
         else ""
     )
 
 
 def _list_unused_columns(row: Any, collate: Callable[[list[Any]], Any]) -> list[str]:
+    """Return the non-numeric columns of a tokenized row, which a standard `collate` function can't handle."""
     is_known = collate is default_collate or str(getattr(collate, "__module__", "")).startswith("transformers.")
     if not is_known or not isinstance(row, Mapping) or _TOKENS not in row:
         return []
@@ -141,13 +142,14 @@ def _is_list_of_numbers(value: Any) -> bool:
 
 
 def _convert_row(row: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a row whose lists of numbers are tensors; with them its single floats, which torch would make double."""
+    """Convert a row's lists of numbers to tensors, and then also its floats, which torch would collate as float64."""
     lists = {name: torch.tensor(value) for name, value in row.items() if _is_list_of_numbers(value)}
     floats = {name: torch.tensor(value) for name, value in row.items() if isinstance(value, float)}
     return {**row, **lists, **floats} if lists else row
 
 
 def _describe_unequal(samples: Sequence[Any], error: RuntimeError) -> UnequalShapes:
+    """Return an `UnequalShapes` error that says which parts of the samples differ in shape, and how to pad them."""
     first = samples[0]
     if not isinstance(first, Mapping) or _TOKENS not in first:
         return UnequalShapes(

@@ -1,4 +1,4 @@
-"""Samples that are read when they are needed: data sets of `torch.utils.data`, with their transforms and collation.
+"""Lazily read samples: data sets of `torch.utils.data`, with their transforms and collation.
 
 Random transforms may use torch's, NumPy's and Python's global generators. These are seeded for each sample from the
 run's seed, the step and the sample's position: a sample is the same in a simulation, on real workers and after a
@@ -63,20 +63,21 @@ _TAKEN = "tensors or arrays as `(x, y)`, a data set of torch, or a DataLoader"
 
 
 class WrongType(DataError):
-    """What a task has as data can't be data, whatever its files hold."""
+    """A task's data have a type that can't be used as data."""
 
 
 class Samples(Data):
     """A data set whose samples are read one by one, by `dataset[i]`, and collated to batches.
 
     Args:
-        dataset: returns samples (input, target), or mappings with the targets under `label`, `labels` or `y`.
-        collate: makes a batch of a list of samples.
+        dataset: a map-style data set of (input, target) samples, or of mappings with the targets under `label`,
+            `labels` or `y`.
+        collate: function that collates a list of samples into a batch.
         key: (n,), integers: the owner of each sample, for natural partitions.
         workers: number of background processes that read training batches ahead, as a DataLoader's `num_workers`; the
             data set and `collate` must be picklable then.
         sampling_weights: (n,), in proportion to which samples are drawn; None: each is drawn once in an epoch.
-        takes_lists: `dataset[[i, j, ...]]` returns a batch, to which `collate` is applied.
+        takes_lists: whether `dataset[[i, j, ...]]` returns a batch, to which `collate` is applied.
 
     Raises:
         DataError: if it has no length, or no sample.
@@ -101,8 +102,8 @@ class Samples(Data):
             length = len(dataset)
         except TypeError as error:
             raise DataError(
-                f"`{type(dataset).__name__}` has no length, so that it can't be divided among workers",
-                "write `__len__`, the number of its samples",
+                f"`{type(dataset).__name__}` has no length, so it can't be divided among workers",
+                "implement `__len__`, which returns the number of samples",
             ) from error
         if not length:
             raise DataError(f"`{type(dataset).__name__}` holds no samples")
@@ -127,11 +128,7 @@ class Samples(Data):
 
     @property
     def x(self) -> Tensor:
-        """Refuse to hold all inputs at once.
-
-        Raises:
-            DataError: always.
-        """
+        """Always raises `DataError`, because the inputs are not held in memory."""
         raise DataError(
             f"this needs all inputs in memory, but those of `{type(self.dataset).__name__}` are read one by one",
             "give `Data(x, y)` with tensors as the task's data",
@@ -153,7 +150,7 @@ class Samples(Data):
         return found
 
     def to(self, device: torch.device | str) -> Samples:
-        """Return the same samples, whose batches are on a device."""
+        """Return a view of the same data set whose batches are moved to a device."""
         moved = Samples(self.dataset, self.collate, self.key, self.workers, self.sampling_weights, self.takes_lists)
         object.__setattr__(moved, "device", torch.device(device))
         return moved.set_origins(self.origins)
@@ -164,7 +161,7 @@ class Samples(Data):
         Args:
             indices: (b,), positions in the data.
             rand: the run's random stream.
-            stream: names of the batch's stream below it, for random transforms.
+            stream: names that identify the batch's substream of `rand`, which seeds random transforms.
 
         Raises:
             DataError: if a batch is not a pair of inputs and targets.
@@ -177,17 +174,17 @@ class Samples(Data):
         return to_device(x, self.device), to_device(y, self.device)
 
     def digest(self) -> str | None:
-        """Return None: all samples would have to be read."""
+        """Return None, because a digest would require reading all samples."""
         return None
 
     def expect(self, indices: Tensor, rand: Rand, stream: Sequence[str | int]) -> None:
-        """Read a batch in the background; `take` with the same arguments will ask for it."""
+        """Prefetch a batch in the background, for a later `take` with the same arguments."""
         if self._loader:
             self._loader.expect(indices, rand.seed, tuple(stream))
 
     @cached_property
     def _loader(self) -> BackgroundLoader | None:
-        """Background processes; None without any, or if the samples can't be copied to them."""
+        """The background loader; None if there are no workers, or if the samples can't be copied to other processes."""
         if not self.workers or get_gate() is not None:  # a site's gate does not hold in other processes
             return None
         from quorate.tasks.data.background_loading import BackgroundLoader
@@ -197,7 +194,7 @@ class Samples(Data):
         except Exception as error:  # pickle has no common one
             reason = " ".join(str(error).split())[:200]
             warnings.warn(
-                f"samples are read without background processes, as these can't get them: {reason}",
+                f"samples are read without background processes, because the data set can't be sent to them: {reason}",
                 QuorateWarning,
                 stacklevel=2,
             )
@@ -216,21 +213,25 @@ class Samples(Data):
             yield from found
 
     def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
-        """Return some samples as one batch; one by one, if they can't be stacked."""
+        """Return the samples at `indices` as a list of batches: one batch, or one per sample if they can't be
+        stacked.
+        """
         try:
             return [self.take(indices, Rand(0), ("evaluation",))]
         except UnequalShapes:
             return [self.take(index, Rand(0), ("evaluation",)) for index in indices.split(1)]
 
     def find_padding(self) -> float | None:
-        """Return the value with which `collate` fills up the targets of short samples; None if it does not."""
+        """Return the value with which `collate` pads the targets of short samples; None if it does not pad."""
         if "_padding" not in self.__dict__:
             self.__dict__["_padding"] = self._compare_with_longest()
         found: float | None = self.__dict__["_padding"]
         return found
 
     def _compare_with_longest(self) -> float | None:
-        """Collate a short sample alone and beside a long one, and return the value that its targets gain."""
+        """Detect the targets' padding value by collating a short sample alone and with a long one; None if there is
+        none.
+        """
         places = torch.linspace(0, len(self) - 1, min(len(self), _COMPARED), dtype=torch.float64).long()
         alone = [self.take(each, Rand(0), ("evaluation",))[1] for each in places.split(1)]
         sizes = torch.tensor([each.numel() for each in alone])
@@ -245,9 +246,10 @@ class Samples(Data):
 
 @dataclass
 class Reader:
-    """Reads and collates the samples of a batch.
+    """Reads and collates the samples of a batch, seeding random transforms for each sample.
 
-    The generators of NumPy and Python are seeded only if samples or `collate` use them, which shows in their states.
+    NumPy's and Python's generators are seeded only once a change of their states shows that samples or `collate` use
+    them.
     """
 
     dataset: Any
@@ -274,13 +276,13 @@ class Reader:
 
 
 def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
-    """Return a collated batch as inputs and targets.
+    """Split a collated batch into inputs and targets.
 
     Args:
         batch: (inputs, targets), (input, input, ..., targets), or a mapping with the targets under a common name. One
             input is returned as it is, several as a tuple or a mapping. A single tensor is its own target, as
             autoencoders have it.
-        source: of the batch, for errors.
+        source: the name of the batch's data set, for error messages.
 
     Raises:
         DataError: if it holds no targets.
@@ -308,11 +310,11 @@ def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
 
 
 def data_of(given: Any, what: str, notes: list[str] | None = None, *, uses_batch_size: bool = False) -> Data:
-    """Return the training or test data of a task from what its owner has.
+    """Convert a user's tensors, data set or DataLoader to a task's training or test `Data`.
 
     Args:
         what: "train" or "test", for errors.
-        notes: receives what is read otherwise than a plain training loop would read it.
+        notes: output list for notes on how reading differs from a plain training loop.
         uses_batch_size: Whether the run takes its batch size from the DataLoader.
 
     Raises:
@@ -333,7 +335,7 @@ def data_of(given: Any, what: str, notes: list[str] | None = None, *, uses_batch
 
 
 def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool) -> list[str]:
-    """Return notes on what is read otherwise than a plain training loop would read it."""
+    """Return notes on how reading these data differs from a plain training loop, e.g. ignored DataLoader options."""
     notes, loader = list[str](), given if isinstance(given, DataLoader) else None
     if isinstance(given if loader is None else loader.dataset, IterableDataset):
         notes.append(
@@ -352,12 +354,12 @@ def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool)
             )
         elif unused:
             notes.append(
-                f"not used of the DataLoader of `train`: {', '.join(unused)}. `batch` in [program] is the size of a"
-                " worker's batches, and samples come in a new random order in each epoch"
+                f"ignored options of the DataLoader of `train`: {', '.join(unused)}. `batch` in [program] sets a"
+                " worker's batch size, and samples are reshuffled in each epoch"
             )
     elif loader is not None and loader.drop_last and len(found) % (loader.batch_size or 1):
         notes.append(
-            f"not used of the DataLoader of `{what}`: drop_last=True. All {len(found):,} samples are evaluated"
+            f"ignored option of the DataLoader of `{what}`: drop_last=True. All {len(found):,} samples are evaluated"
         )
     if isinstance(found, Samples) and (columns := describe_unused_columns(found.dataset, found.collate)):
         notes.append(f"`{what}`: {columns}")
@@ -365,7 +367,7 @@ def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool)
 
 
 def _repeats(indices: Sequence[Any], length: int) -> bool:
-    """Return whether indices of a data set of a length, or lists of them, name a sample twice."""
+    """Return whether the indices, or lists of indices, into a data set of size `length` name any sample twice."""
     parts = (each if isinstance(each, list | tuple) else [each] for each in indices)
     named = [int(each) % length if _is_number(each) else each for part in parts for each in part]
     return len(set(named)) < len(named)
@@ -381,7 +383,7 @@ def _sampler_indices(loader: DataLoader[Any]) -> Sequence[Any] | None:
 
 
 def _converted(given: Any, what: str) -> Data:
-    """Return a DataLoader, a data set or a pair of tensors as `Data`."""
+    """Convert a DataLoader, a data set or a pair of tensors to `Data`."""
     collate, workers, weights, takes_lists = default_collate, 0, None, False
     if isinstance(given, DataLoader):
         collate, workers = given.collate_fn or default_collate, given.num_workers
@@ -406,7 +408,7 @@ def _converted(given: Any, what: str) -> Data:
 
 
 def subset(data: Data, kept: Tensor) -> Data:
-    """Return the samples at some positions (k,)."""
+    """Return the data restricted to the samples at the indices `kept` (k,)."""
     key, weights = (None if each is None else each[kept] for each in (data.key, data.sampling_weights))
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
@@ -421,7 +423,7 @@ def subset(data: Data, kept: Tensor) -> Data:
 
 
 def _items(data: Any, what: str) -> list[Any]:
-    """Return what a data set yields or holds, which must end."""
+    """Read all items of a data set into a list; raise `DataError` if they exceed the count or memory limit."""
     items = data if isinstance(data, IterableDataset) else (data[place] for place in range(len(data)))
     found, size = list[Any](), 0
     for item in items:
@@ -431,14 +433,15 @@ def _items(data: Any, what: str) -> list[Any]:
             most = f"{_MOST_HELD >> 30} GiB" if size > _MOST_HELD else f"{_MOST_ITERATED:,} samples"
             raise DataError(
                 f"`{what}` is an iterable data set of more than {most}, too many to divide",
-                "give a map-style data set: `__len__` and `__getitem__`; of Hugging Face, without `streaming=True`",
+                "give a map-style data set, with `__len__` and `__getitem__`; for Hugging Face, leave out"
+                " `streaming=True`",
             )
         found.append(item)
     return found
 
 
 def _gives_lists(loader: DataLoader[Any]) -> bool:
-    """Return whether a loader asks its data set for a list of samples at once: its sampler gives lists of positions."""
+    """Return whether a loader's sampler yields lists of indices, so that the data set returns a whole batch at once."""
     if loader.batch_sampler is not None or isinstance(loader.dataset, IterableDataset):
         return False
     with _global_generators():
@@ -446,12 +449,13 @@ def _gives_lists(loader: DataLoader[Any]) -> bool:
 
 
 def _first(data: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return the first item of a data set, without an effect on later random transforms."""
+    """Return `convert(data[0])` without changing the global random state; None for an empty data set."""
     with _global_generators():
         return convert(data[0]) if len(data) else None
 
 
 def _collated(convert: Callable[[Any], Any], samples: list[Any]) -> Any:
+    """Apply `convert` to each sample, and collate the results with torch's default."""
     return default_collate([convert(sample) for sample in samples])
 
 
@@ -463,7 +467,7 @@ def _length(item: Any) -> int | None:
 
 
 def _divided(items: Iterable[Any], what: str) -> list[Any]:
-    """Return the samples of a loader with `batch_size=None`, whose items are single samples, or batches already."""
+    """Return the individual samples of a loader with `batch_size=None`, whose items may already be batches."""
     samples, most = list[Any](), 1
     for item in items:
         length = _length(item)
@@ -484,7 +488,9 @@ def _divided(items: Iterable[Any], what: str) -> list[Any]:
 
 
 def _drawn(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
-    """Return the samples that a loader draws from its data set, and their sampling weights, if they differ."""
+    """Return the part of a loader's data set that its sampler draws from, and the sampling weights (None if
+    uniform).
+    """
     data, sampler = loader.dataset, loader.sampler
     batches = sampler if isinstance(sampler, BatchSampler) else loader.batch_sampler
     if isinstance(data, IterableDataset):
@@ -511,7 +517,7 @@ def _drawn(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
 
 
 def _labels(samples: list[Any]) -> Tensor | None:
-    """Return the class labels (n,) of samples that are not collated; None if they have none."""
+    """Return the integer class labels (n,) of uncollated samples; None if they have none."""
     labels = [torch.as_tensor(each[-1]) for each in samples if isinstance(each, tuple | list) and _is_number(each[-1])]
     whole = len(labels) == len(samples) and not any(each.dim() or each.is_floating_point() for each in labels)
     return torch.stack(labels).long() if whole else None
@@ -522,7 +528,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _known_targets(dataset: Any) -> Tensor | None:
-    """Return the labels that data sets of images keep in `targets`, without reading the images."""
+    """Return the labels from a data set's `targets` attribute, as in torchvision, without reading samples; or None."""
     if isinstance(dataset, Subset):
         of_all = _known_targets(dataset.dataset)
         return None if of_all is None else of_all[torch.as_tensor(dataset.indices)]
@@ -538,10 +544,10 @@ def _known_targets(dataset: Any) -> Tensor | None:
 
 @contextmanager
 def _global_generators() -> Iterator[Callable[[], bool]]:
-    """Restore the states of the global random generators afterwards.
+    """Restore the states of the global random generators when the context exits.
 
     Yields:
-        A function that returns whether those of NumPy and Python have been used.
+        A function that returns whether NumPy's or Python's generator has been used since entry.
     """
     before = states()
     of_numpy: Any = before[1]
@@ -558,6 +564,7 @@ def _global_generators() -> Iterator[Callable[[], bool]]:
 
 
 def _bytes(value: Any) -> int:
+    """Estimate the memory of a nested sample or batch, in bytes."""
     if isinstance(value, Tensor):
         return value.numel() * value.element_size()
     if isinstance(value, np.ndarray | str):
@@ -569,6 +576,7 @@ def _bytes(value: Any) -> int:
 
 
 def _described(value: Any) -> str:
+    """Describe a value's type for an error message, with its keys or length."""
     if isinstance(value, Mapping):
         return f"a mapping of {', '.join(map(str, value))}"
     size = f" of {len(value)}" if isinstance(value, tuple | list) else ""

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 
 class SplitOptions(NamedTuple):
-    """What a recipe tells the task that it loads.
+    """The recipe settings that affect how a task splits its rows.
 
     Args:
         seed: The recipe's seed.
-        held_out: The share of its rows on which each client of a federation is tested; 0 if the recipe sets none.
+        held_out: The fraction of its rows on which each client of a federation is tested; 0 if the recipe sets none.
         separate_owners: Whether owners are separate sites, at which equal ids mean different people.
         is_old: Whether the run began before splits were stratified. Its test rows then depend only on the number of
             rows, features are fitted on all rows, and the inputs of a linear model are limited.

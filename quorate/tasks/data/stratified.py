@@ -1,10 +1,10 @@
 """Stratified splits of a table's rows, which keep the rows of one person together.
 
-Each owner's rows are split by themselves, with random numbers that don't depend on the other owners. So a site of a
-real federation holds out the same rows as it does in a simulation.
+Each owner's rows are split separately, with random numbers that don't depend on the other owners. So a site of a real
+federation holds out the same rows as it does in a simulation.
 
-People are shuffled, sorted by stratum, and then chosen at equal distances from a random start. Each person has the same
-chance to be chosen, and each stratum gets its share up to rounding.
+People are shuffled, sorted by stratum, and then sampled systematically from a random start. Each person has the same
+chance to be chosen, and each stratum is represented proportionally, up to rounding.
 """
 
 from __future__ import annotations
@@ -49,19 +49,19 @@ class Splitter:
         If no owner has enough people to hold one out, all rows are split together.
 
         Args:
-            target: The index of each row's class, or its number (n,).
-            person: The number (n,) of each row's person; None if each row is one. A person whose rows have several
-                owners is split with the owner of the first row.
-            owner: The number (n,) of each row's owner; None if there is only one.
-            share: The share of the people who are held out.
-            name: The setting with the share. Each setting has its own random numbers.
+            target: Each row's class index or numeric target, (n,).
+            person: The id (n,) of each row's person; None if each row is a different person. A person whose rows have
+                several owners is split with the owner of the first row.
+            owner: The id (n,) of each row's owner; None if there is only one.
+            share: The fraction of the people who are held out.
+            name: The name of the setting that holds `share`. Each setting has its own random stream.
 
         Raises:
             RecipeError: If the share is not between 0 and 1.
             DataError: If there are fewer than two people.
         """
         if not 0 < share < 1:
-            raise RecipeError(f"`{name}` is a share of the samples between 0 and 1; got {share}", f"{name} = 0.2")
+            raise RecipeError(f"`{name}` must be a fraction between 0 and 1; got {share}", f"{name} = 0.2")
         held = np.zeros(len(target), dtype=np.bool_)
         if owner is not None and len(owner) and owner.min() < owner.max():
             if person is not None:
@@ -74,7 +74,7 @@ class Splitter:
             held = self._choose_within(target, person, share, name, 1)
         if not held.any():
             found = f"there are {len(target)} samples" if len(target) < 2 else "all samples are of one group"
-            raise DataError(f"{found}, too few to train and to test", "add some")
+            raise DataError(f"{found}, too few to train and to test", "add more samples")
         return held
 
     def _choose_within(

@@ -17,10 +17,10 @@ from quorate.tasks.data.samples import Samples, subset
 
 
 def on_training_data(task: Any, share: float) -> Task:
-    """Return a task that is evaluated on a part of its training data, in place of the test data.
+    """Return a task that is evaluated on a held-out part of its training data, instead of the test data.
 
     Args:
-        share: of the training data; the others are left for the training.
+        share: the fraction of the training data to hold out; the rest is trained on.
 
     Raises:
         RecipeError: if the data can't be divided into samples.
@@ -37,8 +37,8 @@ def choose_table_rows(task: Task, positions: Tensor | None, share: float, name: 
     """Return a mask of the training rows that a stratified split holds out; None if the task makes no such splits.
 
     Args:
-        positions: (n,), of the rows that are split; None: all.
-        name: of the setting with the share.
+        positions: (n,), indices of the rows to split; None: all.
+        name: the name of the setting that holds `share`.
     """
     records = task.records
     if records is None or records.splitter is None or len(records.train) != len(task.train):
@@ -50,7 +50,7 @@ def choose_table_rows(task: Task, positions: Tensor | None, share: float, name: 
 
 
 def use_validation_as_test(held: Task, original: Task) -> Task:
-    """Return a task that is tested on its validation data, and has those of the task from which they were held out."""
+    """Return `held` with its validation data as test data, and with the validation data of `original` restored."""
     if held.validation is None:
         return held
     records = held.records
@@ -61,7 +61,7 @@ def use_validation_as_test(held: Task, original: Task) -> Task:
 
 
 def _move_to_validation(task: Task, is_held: Tensor) -> Task:
-    """Return a task in which the training samples of a mask (n,) are the validation data."""
+    """Return a task in which the training samples selected by the mask (n,) have become the validation data."""
     kept, held_out = (subset(task.train, each.nonzero()[:, 0]) for each in (~is_held, is_held))
     records = task.records
     if records is not None and len(records.train) == len(task.train):
@@ -71,7 +71,7 @@ def _move_to_validation(task: Task, is_held: Tensor) -> Task:
 
 
 def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
-    """Return a task with validation data: its own, or else a share of its training data, which are then not trained on.
+    """Return a task with validation data: its own, or else a fraction of the training data that is then not trained on.
 
     The division depends on the data alone, so it is the same for all seeds and engines. If samples have owners
     (`Data.key`), of whom none is in the test data, whole owners are held out, so that the validation data come from new
@@ -94,7 +94,7 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
         is_held = rows
     elif by_owner and len(owners) > 1 and (tested is None or not torch.isin(owners, tested).any()):
         chosen = divided(len(owners), share, "validation")[1]
-        is_held, whose = torch.isin(owner, chosen), f", all those of {len(chosen):,} of {len(owners):,} owners,"
+        is_held, whose = torch.isin(owner, chosen), f", all samples of {len(chosen):,} of {len(owners):,} owners,"
     else:
         is_held[divided(len(train), share, "validation")[1]] = True
         for lost in (torch.bincount(owner[~is_held], minlength=len(owners)) == 0).nonzero()[:, 0]:
@@ -110,7 +110,8 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
 
 
 def _require_rows(task: Any) -> None:
+    """Raise `RecipeError` unless the task's training data consist of separate samples that can be split."""
     if not isinstance(task, Task) or type(task.train) not in (Data, Samples, CompactData):
         raise RecipeError(
-            "`validation` is for data with a sample in each row, unlike this task's", "leave out `validation`"
+            "`validation` needs data with one sample per row, which this task does not have", "leave out `validation`"
         )

@@ -1,4 +1,4 @@
-"""The rules on the columns of one table: those of the site, together with its own mapping in `site.toml`."""
+"""The column access rules for one table: the site's rules, combined with its column mapping in `site.toml`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ SITE = "site.toml"
 
 @dataclass(frozen=True)
 class ColumnRules:
-    """Which columns of a table tasks may get.
+    """Decides which columns of a table tasks may read.
 
     Args:
-        mappings: The entries of each `site.toml` that holds for the table, the nearest file last.
+        mappings: The entries of each `site.toml` that applies to the table, the nearest file last.
     """
 
     rules: DataRules
@@ -30,7 +30,7 @@ class ColumnRules:
 
     @cached_property
     def described(self) -> list[tuple[str, ColumnSettings]]:
-        """All entries, also those that a nearer file replaces: a further name of a column does not unlock it."""
+        """All mapping entries, including overridden ones, so that renaming a column can't bypass a rule."""
         return [entry for each in self.mappings.values() for entry in each.items()]
 
     @cached_property
@@ -40,7 +40,7 @@ class ColumnRules:
 
     @cached_property
     def known(self) -> set[str]:
-        """The folded names of all columns that the rules or the mapping mention."""
+        """The normalized names (see `fold_name`) of all columns that the rules or the mapping mention."""
         mapped = (name for common, each in self.described for name in (common, each.source or common))
         return fold_names([*self.rules.columns, *self.rules.never, self.rules.person, *mapped])
 
@@ -58,17 +58,19 @@ class ColumnRules:
         """Return the rule that forbids a column, or None.
 
         Args:
-            headings: The column's heading in the file, in each way in which it can be read.
+            headings: The column's heading in the file, in every possible decoding.
         """
         names = self.list_names(headings)
         return self.rules.find_forbidding_rule(names) or (SITE if fold_names(names) & self._ignored else None)
 
     def is_person(self, headings: Collection[str]) -> bool:
-        """Return whether a column is the one that tells people apart."""
+        """Return whether a column is the one that identifies people, as named by the rule `person`."""
         return fold_name(self.rules.person) in fold_names(self.list_names(headings))
 
     def read_person(self, cell: str | None) -> str:
-        """Return the id in a cell of that column, after the site's `missing` and `values`; "" if it is blank."""
+        """Return the person id in a cell, after applying the site's `missing` and `values` settings; "" if it is
+        blank.
+        """
         text = (cell or "").strip()
         return self._person_spellings.get(text, text)
 

@@ -1,4 +1,4 @@
-"""The gate itself: it admits files and pretrained models, and records what it has admitted."""
+"""The data gate: checks files and pretrained models against a site's rules, and records what was read."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Samples(Rows, Protocol):
 
 
 class Readers(NamedTuple):
-    """The functions by which a gate reads a site's mappings, and recognises tables."""
+    """The functions with which a gate reads a site's column mappings, and recognises tables."""
 
     list_site_files: Callable[[Path, Path], Sequence[Path]]
     read_site_file: Callable[[Path], Mapping[str, ColumnSettings]]
@@ -92,7 +92,7 @@ class DataGate:
 
         Args:
             samples: `task.train` or `task.test`.
-            positions: (k,), of the samples; None: all.
+            positions: (k,), indices of the samples to count; None: all.
 
         Raises:
             DataRefused: If `person` is set, and can't be told for these samples.
@@ -107,7 +107,8 @@ class DataGate:
         return count_most_frequent(self._get_origins(samples, positions))
 
     def count_people_in_rows(self, columns: Mapping[str, Rows]) -> int:
-        """Return a lower bound of the distinct people in the rows that are counted before a training.
+        """Return a lower bound of the distinct people in the rows that are counted for column statistics before
+        training.
 
         Args:
             columns: The first result of `quorate.tasks.columns.counting.own_columns`, called under this gate.
@@ -122,6 +123,9 @@ class DataGate:
         return max((count_most_frequent(self._require_origins(each.origins)) for each in columns.values()), default=0)
 
     def _get_origins(self, samples: Samples, positions: Tensor | None) -> Tensor:
+        """Return the origins (n, k) of the selected samples; without a `person` rule, unknown origins count as one row
+        each.
+        """
         if samples.absent or not len(samples):
             return torch.empty(0, 1, dtype=torch.int64)
         origins = samples.origins
@@ -131,22 +135,23 @@ class DataGate:
         return origins if positions is None else origins[positions.cpu()]
 
     def _require_origins(self, origins: Tensor | None) -> Tensor:
+        """Return the origins, or raise `DataRefused` if they are unknown."""
         if origins is None:
             raise DataRefused(
-                "`person`: this site can't tell which people are behind the samples of this task",
+                "`person`: this site can't determine which people the samples of this task come from",
                 f"each file must be a table or JSON with the column `{self.rules.person}`, and the task one of table,"
                 " text, images and language_model",
             )
         return origins
 
     def number_people(self, ids: Iterable[str | None]) -> Tensor:
-        """Return the origins (n, 1) of rows from their cells in the column `person`."""
+        """Assign each row an integer for its person id, consistent across files, and return these origins (n, 1)."""
         folded = (fold_person(each or "") for each in ids)
         numbers = [self._numbers.setdefault(each, len(self._numbers)) if each else UNKNOWN for each in folded]
         return torch.tensor(numbers, dtype=torch.int64)[:, None]
 
     def number_rows(self, path: Path, rows: Tensor) -> Tensor | None:
-        """Return the origins (n, 1) of a file's rows (n,) that name no person; None if `person` is set."""
+        """Return origins (n, 1) that identify a file's rows (n,) by file and row number; None if `person` is set."""
         if self.rules.person:
             return None
         status = path.stat()
@@ -163,7 +168,7 @@ class DataGate:
         return self.rules.allows_path(real) and SITE not in (real.name.lower(), path.name.lower())
 
     def require_file(self, path: Path, named: str | None = None) -> None:
-        """Refuse a forbidden file or folder, without reading it.
+        """Raise if the site's rules forbid a file or folder; nothing is read.
 
         Args:
             named: The name or pattern by which the recipe asks for it; None: the recipe does not name it.
@@ -175,9 +180,11 @@ class DataGate:
             raise refuse_file(path, named)
 
     def require_listing(self, folder: Path, paths: Sequence[Path], named: str) -> None:
-        """Refuse the files that were found in a folder, or the folder if there are none; see `require_file`.
+        """Raise if any of the files found in a folder is forbidden or, if there are none, the folder; see
+        `require_file`.
 
-        The names of folders are content, too. So a link in a forbidden folder is refused, even to an allowed file.
+        Folder names reveal information, too. So a link in a forbidden folder is refused, even if it leads to an allowed
+        file.
         """
         real = resolve_path(folder)
         for path in paths or [folder]:
@@ -186,7 +193,7 @@ class DataGate:
                 raise refuse_file(path, named)
 
     def admit_file(self, path: Path, *, by_columns: bool = False) -> None:
-        """Check a file that is about to be read, and record it.
+        """Check a file against the site's rules before it is read, and record its hash.
 
         Args:
             by_columns: Whether the caller withholds forbidden columns itself.
@@ -209,7 +216,7 @@ class DataGate:
 
     @contextmanager
     def reading(self, path: Path, *, by_columns: bool = False) -> Iterator[None]:
-        """Admit a file, which the caller may open while the context lasts; see `admit_file`.
+        """Check and record a file (see `admit_file`), and let the caller open it within the context.
 
         Raises:
             DataError: If the file changes meanwhile, so that the record would not hold what was read.
@@ -224,7 +231,7 @@ class DataGate:
                 raise DataError("a data file has changed while it was read", f"try again when `{path}` is complete")
 
     def require_no_column_rules(self, path: Path) -> None:
-        """Refuse to read a table without regard to its columns, if the site withholds any.
+        """Raise if the site withholds any columns of this table; for readers that can't filter columns.
 
         Raises:
             DataRefused: Naming the rule.
@@ -236,7 +243,7 @@ class DataGate:
             )
 
     def find_column_rules(self, path: Path) -> ColumnRules:
-        """Return the rules on the columns of a file, with the mappings above both its name and its real place.
+        """Return a file's column rules, using the `site.toml` files above both its given path and its real path.
 
         Raises:
             DataError: If a mapping is not valid. Only the hint says why, as it may name a forbidden column.
@@ -253,7 +260,8 @@ class DataGate:
         return self._column_rules[folders]
 
     def require_column(self, name: str) -> None:
-        """Refuse a column that a recipe names and a table lacks, if a rule forbids it.
+        """Raise `DataRefused` if a rule forbids the named column; called when a table lacks a column that a recipe
+        names.
 
         Raises:
             DataRefused: Naming the rule.
@@ -263,7 +271,7 @@ class DataGate:
                 raise refuse_column(rule, name)
 
     def record_columns(self, given: Iterable[str], withheld: Iterable[str], seen: Iterable[str]) -> None:
-        """Record the columns of a file.
+        """Record which columns of a file were given to the task, and which were withheld.
 
         Args:
             seen: All names of all its columns.
@@ -294,7 +302,7 @@ class DataGate:
         self.models = tuple(dict.fromkeys([*self.models, name]))
 
     def _check_open(self, path: Path) -> None:
-        """Admit a file that any code of this process opens for reading, if it is one of the site's data."""
+        """Check and record a file that any code in this process opens for reading, if it belongs to the site's data."""
         real, root = resolve_path(path), self.rules.root
         written = Path(os.path.abspath(path))
         folders = (root, Path(os.path.abspath(self.rules.folder)))
@@ -324,7 +332,7 @@ def get_gate() -> DataGate | None:
 
 
 def admit_file(path: Path) -> None:
-    """Pass a file through the gate, if there is one and `DataGate.reading` has not admitted the file already."""
+    """Check a file with the active gate, unless there is none or `DataGate.reading` has already admitted the file."""
     gate = get_gate()
     if gate is not None and not _is_trusted.get():
         gate.admit_file(path)
@@ -332,7 +340,7 @@ def admit_file(path: Path) -> None:
 
 @contextmanager
 def enforce(gate: DataGate) -> Iterator[DataGate]:
-    """Make tasks ask a gate while the context lasts; see `quorate.tasks.data_gate.guard.guard_data`."""
+    """Make `gate` the active data gate within the context; see `quorate.tasks.data_gate.guard.guard_data`."""
     _install_hook()
     token = _own_gate.set(gate)
     _gates.append(gate)
@@ -350,6 +358,7 @@ def _install_hook() -> None:
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    """Audit hook: pass every file that is opened for reading to the active gate."""
     if event != "open" or not _gates or _is_trusted.get():
         return
     path, _, flags = arguments
@@ -370,6 +379,7 @@ def _trust() -> Iterator[None]:
 
 @contextmanager
 def _explain_os_errors(path: Path) -> Iterator[None]:
+    """Convert an `OSError` into a `DataError` that names the path only in its hint."""
     try:
         yield
     except OSError as error:
@@ -377,6 +387,6 @@ def _explain_os_errors(path: Path) -> Iterator[None]:
 
 
 def _get_version(path: Path) -> Hashable:
-    """Return what changes when a file is written or replaced."""
+    """Return a key (path, inode, size, times) that changes when the file is written or replaced."""
     status = path.stat()
     return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

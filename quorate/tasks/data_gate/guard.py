@@ -1,4 +1,4 @@
-"""Opens a gate with the readers that it needs. These readers ask the gate themselves, so it can't import them."""
+"""Creates a data gate with its file readers, which the gate can't import itself because they import the gate."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorate.tasks.data_gate.sniffing import holds_table
 
 
 def create_gate(rules: DataRules) -> DataGate:
-    """Return a gate that no task asks yet."""
+    """Return a new `DataGate` for the rules, without activating it."""
     return DataGate(rules, Readers(list_site_files, read_site_file, holds_table))
 
 

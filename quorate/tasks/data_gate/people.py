@@ -1,7 +1,7 @@
-"""The origins of samples: the people, or else the rows, documents or files, from which each one comes.
+"""The origins of samples: the people, or else the rows, documents or files, from which each sample comes.
 
-Origins are a tensor (n, k), int64, with up to k numbers for each of n samples. `NOBODY` fills up shorter rows, and
-`UNKNOWN` stands for a row whose person is blank. Equal numbers mean the same person in all files that one gate reads.
+Origins are a tensor (n, k), int64, with up to k ids for each of n samples. `NOBODY` pads shorter rows, and `UNKNOWN`
+marks a row whose person is blank. Equal ids mean the same person in all files that one gate reads.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from torch import Tensor
 
 UNKNOWN, NOBODY = -1, -2
 _BLANK = frozenset(["", "nan", "nat", "null", "none", "nil", "na", "ka", "div0", "value", "ref", "name", "num"])
-"""How people and programs write a missing value, without punctuation."""
+"""Common spellings of a missing value, with punctuation removed."""
 _NUMBER = re.compile(r"\+?\d{1,40}([.,]\d{0,40})?(e[-+]?\d{1,2})?", re.ASCII)
 _PUNCTUATION = re.compile(r"(?<!\d)[\W_]+|[\W_]+(?![\d\W_])")
 
 
 def fold_person(text: str) -> str:
-    """Return the form that all spellings of a person's id share; "" if it is blank.
+    """Normalize a person id so that all its spellings are equal; "" if it is blank.
 
-    Case, accents, blanks, punctuation that separates no digits, leading zeros and the notation of numbers don't count.
-    To take two people for one errs on the safe side of both counts.
+    Case, accents, whitespace, punctuation that separates no digits, leading zeros and number notation are ignored.
+    Mistaking two people for one errs on the safe side of both counts.
     """
     if text.isascii() and text.isdigit():
         return text.lstrip("0") or "0"
@@ -44,7 +44,7 @@ def count_distinct(origins: Tensor) -> int:
 
 
 def count_most_frequent(origins: Tensor) -> int:
-    """Return the largest number of samples of one person, who may also be behind all rows with a blank person."""
+    """Return the largest number of samples from one person, assuming all rows with a blank person are theirs, too."""
     ordered = origins.sort(dim=1).values
     is_first = torch.ones_like(ordered, dtype=torch.bool)
     is_first[:, 1:] = ordered[:, 1:] != ordered[:, :-1]
@@ -54,11 +54,11 @@ def count_most_frequent(origins: Tensor) -> int:
 
 
 def select_origins(origins: Tensor | None, positions: Tensor) -> Tensor | None:
-    """Return the origins of some samples; None if those of all are not known."""
+    """Return the origins of the samples at `positions`; None if `origins` is None."""
     return None if origins is None else origins[positions]
 
 
 def join_origins(parts: Sequence[Tensor | None]) -> Tensor | None:
-    """Return the origins of several sets of samples, one after another; None if those of one are not known."""
+    """Concatenate the origins of several sets of samples; None if any of them is unknown."""
     known = [each for each in parts if each is not None]
     return torch.cat(known) if known and len(known) == len(parts) else None

@@ -1,4 +1,4 @@
-"""Reads the records of JSON, Parquet and Arrow without their forbidden fields: their keys are their columns."""
+"""Reads JSON, Parquet and Arrow records without their forbidden fields; each key counts as a column."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _CHAT, _MESSAGE_FIELDS = "messages", ("role", "content")
 def read_guarded_records(
     gate: DataGate, path: Path, read: Callable[[Path], Iterable[tuple[str, Any]]], is_table: bool = False
 ) -> Iterator[tuple[str, dict[str, Any], int | None]]:
-    """Yield the place, the allowed fields and the origin of each record.
+    """Yield (location in the file, allowed fields, origin) for each record of a file, enforcing the gate's rules.
 
     Args:
-        read: Yields the place and the value of each record of a file.
+        read: A function that yields the location and the value of each record of a file.
         is_table: Whether the caller gives the fields the names to which the site maps them.
 
     Raises:
@@ -59,7 +59,7 @@ def read_guarded_records(
 
 
 def require_allowed_names(gate: DataGate, path: Path, names: Iterable[str]) -> None:
-    """Refuse fields of a file that a recipe asks for, if a rule forbids them, whether the file has them or not.
+    """Raise if a rule forbids any of the fields that a recipe requests, whether or not the file has them.
 
     Raises:
         DataRefused: Naming the rule.
@@ -72,11 +72,11 @@ def require_allowed_names(gate: DataGate, path: Path, names: Iterable[str]) -> N
 
 
 def require_allowed_keys(gate: DataGate, name: str, value: Any, parse: Callable[[Any], Any]) -> None:
-    """Refuse a field that holds, at any depth, a key that `never` names, as the arguments of a tool may.
+    """Raise if a field contains, at any depth, a key that `never` forbids, e.g. in the arguments of a tool call.
 
     Args:
-        name: Of the field.
-        parse: Returns the list or object that a text holds, and other values as they are.
+        name: The field's name.
+        parse: A function that parses a text holding a list or object, and returns other values unchanged.
 
     Raises:
         DataRefused: Naming the field. Only the hint names the key.
@@ -86,7 +86,7 @@ def require_allowed_keys(gate: DataGate, name: str, value: Any, parse: Callable[
     while waiting:
         value = parse(waiting.pop())
         if isinstance(value, Mapping):
-            is_tool = "arguments" in value or "parameters" in value  # whose name is nobody's
+            is_tool = "arguments" in value or "parameters" in value  # a tool's `name` is not a person's name
             if found := never & fold_names(str(key) for key in value if not (is_tool and key == "name")):
                 raise DataRefused(f"`never` does not allow the column `{name}`", f"it holds the key `{min(found)}`")
             waiting += value.values()

@@ -56,7 +56,9 @@ class DataRules:
 
     @cached_property
     def _patterns(self) -> list[tuple[Path, Sequence[str]]]:
-        """Each entry of `files` as the path before its first wildcard, as written and resolved, and the other parts."""
+        """Each entry of `files` as (base path before the first wildcard, remaining parts), both as written and
+        resolved.
+        """
         split = [_split_pattern(self.root, each) for each in self.files or (".",)]
         return [(resolve(base), rest) for base, rest in split for resolve in (_make_absolute, resolve_path)]
 
@@ -77,7 +79,7 @@ class DataRules:
         return self.models is None or any(fnmatchcase(name.lower(), each.lower()) for each in self.models)
 
     def names_model_folder(self, path: Path) -> bool:
-        """Return whether `models` names a real path on this machine; a pattern that begins with a wildcard does not."""
+        """Return whether `models` lists this local model folder; patterns that begin with a wildcard don't count."""
         own = [each for each in self.models or () if each and not _WILDCARDS & set(PurePath(each, "_").parts[0])]
         split = [_split_pattern(Path.cwd(), each) for each in own]
         return any(_matches(path, resolve_path(base), rest) for base, rest in split)
@@ -97,17 +99,17 @@ class DataRules:
 
 
 def fold_name(name: str) -> str:
-    """Return a column's name without case, accents, blanks and punctuation."""
+    """Normalize a column name by removing case, accents, whitespace and punctuation."""
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", name).casefold()) or name.strip()
 
 
 def fold_names(names: Iterable[str]) -> set[str]:
-    """Return the folded forms of the names that are not empty."""
+    """Return the set of normalized names (see `fold_name`), without empty ones."""
     return set(map(fold_name, names)) - {""}
 
 
 def _spell(name: str) -> str:
-    """Return a column's name without case, blanks and punctuation. Accents count, as they can tell words apart."""
+    """Normalize a column name by removing case, whitespace and punctuation; accents stay, as they can change a word."""
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFC", name).lower()) or name.strip()
 
 
@@ -123,7 +125,7 @@ def resolve_path(path: Path) -> Path:
 
 
 def _find_stored_name(folder: Path, name: str) -> str:
-    """Return how a folder spells a name, on a file system that ignores case."""
+    """Return a file name in the case in which it is stored in the folder, on a case-insensitive file system."""
     try:
         names = os.listdir(folder)
     except OSError:
@@ -147,11 +149,12 @@ def _split_pattern(folder: Path, pattern: str) -> tuple[Path, Sequence[str]]:
 
 
 def _matches(path: Path, base: Path, pattern: Sequence[str]) -> bool:
-    """Return whether a pattern below a folder matches a path, or a folder that holds it."""
+    """Return whether the glob `pattern`, relative to `base`, matches the path or one of its parent folders."""
     return path.is_relative_to(base) and _begins_with(path.parts[len(base.parts) :], pattern)
 
 
 def _begins_with(parts: Sequence[str], pattern: Sequence[str]) -> bool:
+    """Return whether a prefix of the path components matches the glob pattern; `**` matches any number of them."""
     if not pattern:
         return True
     if pattern[0] == "**":

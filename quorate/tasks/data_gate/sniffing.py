@@ -1,4 +1,4 @@
-"""Tells whether a file holds a table, whatever its name says. In doubt it does, as the gate then refuses to read it."""
+"""Detects whether a file holds a table, whatever its name. In doubt it counts as one, so that the gate refuses it."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ _REGULAR = 0.8  # share of its lines that have the same number of cells
 
 
 def holds_table(path: Path, known: Collection[str]) -> bool:
-    """Return whether a file has columns or fields.
+    """Guess from a file's suffix and first bytes whether it holds a table or records with named fields.
 
     Args:
-        known: Folded names of columns. A header with one of them marks a table even if it is small or irregular.
+        known: Normalized column names. A header with one of them marks a table even if it is small or irregular.
     """
     if Path(path.name.lower().removesuffix(".gz")).suffix in _SUFFIXES:
         return True

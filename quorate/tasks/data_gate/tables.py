@@ -1,4 +1,4 @@
-"""Reads a table without its forbidden columns, whose values change nothing that a task gets.
+"""Reads a table without its forbidden columns, so that their values can't influence anything that a task gets.
 
 The usual reader guesses the separator, the encoding and the header from all cells, and then leaves out blank rows and
 totals. Here the header is the row with the names that the site knows, and it alone gives the separator. The other
@@ -43,7 +43,7 @@ _CODE_PAGES = (
     *(f"cp{number}" for number in (*range(1250, 1259), 437, 850, 852, 866, 874, 932, 949, 950)),
     *("gb18030", "euc_jp", "iso8859_2", "iso8859_5", "iso8859_15", "koi8_r", "mac_roman"),
 )
-"""A heading that is not UTF-8 is forbidden if it is in any of these encodings, whichever a recipe names."""
+"""Encodings tried on a non-UTF-8 heading: it is forbidden if any decoding is, whatever encoding the recipe names."""
 
 
 def read_guarded(
@@ -68,7 +68,7 @@ def read_guarded(
     rules = gate.find_column_rules(path)
     rule = rules.limiting_rule or ("person" if gate.rules.person else None)
     if header and (rule or rules.described):
-        raise DataRefused(f"`{rule or SITE}` goes by this site's own names of columns, which `header` would replace")
+        raise DataRefused(f"`{rule or SITE}` relies on this site's own column names, which `header` would replace")
     with gate.reading(path, by_columns=True), report_failures(path):
         table = _read_named_text(gate, rules, path, encoding) if rule and is_delimited(path) else None
         if table is None:
@@ -77,6 +77,7 @@ def read_guarded(
         table = table if as_written else keep_table_rows(table, is_code)
 
     def place(row: int) -> int:
+        """Return a row's line number in the file, which may re-read the file through the gate."""
         with gate.reading(path, by_columns=True):  # the number of a line is found by reading the file again
             return table.place(row)
 
@@ -84,14 +85,14 @@ def read_guarded(
 
 
 class _Choice(NamedTuple):
-    """The places of the columns that a task gets, and of the one that tells people apart, if there is exactly one."""
+    """The indices of the allowed columns, and of the person id column if there is exactly one."""
 
     allowed: list[int]
     person: int | None
 
 
 def _choose(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = "") -> _Choice:
-    """Decide on each column of a table, and record it."""
+    """Decide which of a table's columns the rules allow, and record the decision in the gate."""
     readings = [_list_readings(name, encoding) for name in names]
     forbidden = {name for name, each in zip(names, readings, strict=True) if rules.find_forbidding_rule(each)}
     allowed, given, withheld = list[int](), list[str](), list[str]()
@@ -109,7 +110,7 @@ def _choose(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str]
 
 
 def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
-    """Return the allowed columns of a table that the usual reader has read."""
+    """Reduce a table that the ordinary reader has read to its allowed columns, and attach the rows' origins."""
     names = list(table.columns)
     if rules.limiting_rule and not fold_names(names) & rules.known:
         if all(map(_UNNAMED.fullmatch, names)):
@@ -125,7 +126,7 @@ def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
 
 
 def _may_be_several(heading: str, cells: Cells, known: Collection[str]) -> bool:
-    """Return whether a table's only column may be several, with a separator that is not known here, such as blanks."""
+    """Return whether a table's only column may really be several, joined by an unsupported separator such as spaces."""
     below = " ".join(each or "" for each in cells.written().head(1))  # the header, if the heading is a title
     return not re.fullmatch(r"\w+", heading) or bool(fold_names(re.split(r"\W+", below)) & set(known))
 
@@ -133,19 +134,20 @@ def _may_be_several(heading: str, cells: Cells, known: Collection[str]) -> bool:
 def _number(
     gate: DataGate, rules: ColumnRules, path: Path, rows: int, ids: Iterable[str | None] | None
 ) -> Tensor | None:
-    """Return the origins of a table's rows."""
+    """Return the origins of a table's rows: from the person ids if given, otherwise from the row numbers."""
     if ids is None:
         return gate.number_rows(path, torch.arange(rows))
     return gate.number_people(map(rules.read_person, ids))
 
 
 def _refuse_table(rules: ColumnRules, path: Path, problem: str) -> DataRefused:
+    """Return a `DataRefused` error for a table, whose message is the responsible rule's name followed by `problem`."""
     rule = "columns" if rules.rules.columns else rules.limiting_rule or "person"
     return DataRefused(f"`{rule}` {problem}", f"save `{path}` as a plain table, with one header in its first row")
 
 
 def _list_readings(heading: str, encoding: str = "") -> list[str]:
-    """Return what a heading may mean whose bytes were read as UTF-8; the most likely one first."""
+    """Return the possible decodings of a heading that may not be valid UTF-8, the most likely one first."""
     if not _NOT_UTF8.search(heading):
         return [heading]
     found = list[str]()
@@ -156,11 +158,12 @@ def _list_readings(heading: str, encoding: str = "") -> list[str]:
 
 
 def _recode(text: str, encoding: str) -> str:
+    """Decode the original bytes of a text, which was read as UTF-8 with surrogate escapes, in another encoding."""
     return text if text.isascii() else text.encode("utf-8", "surrogateescape").decode(encoding)
 
 
 def _score_header(rows: Sequence[Sequence[str]], known: Collection[str]) -> tuple[int, int]:
-    """Return the largest number of known names in a row that can be a header, and the first such row."""
+    """Find the candidate header row with the most known column names; return (that count, the row's index)."""
     scores = [
         len(fold_names(chain.from_iterable(map(_list_readings, row))) & set(known)) if is_header_row(row) else 0
         for row in rows
@@ -170,10 +173,10 @@ def _score_header(rows: Sequence[Sequence[str]], known: Collection[str]) -> tupl
 
 
 def _require_titles_only(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str]], header: int) -> None:
-    """Refuse a table in which a row above the header could be the header, too."""
+    """Raise if a row above the chosen header could also be the header, rather than a title."""
     filled = [sum(map(bool, row)) for row in rows[: header + 1]]
     if any(count > 1 and 2 * count > filled[-1] for count in filled[:-1]):
-        raise _refuse_table(rules, path, "names columns, and the table's header can't be told for certain")
+        raise _refuse_table(rules, path, "names columns, and the table's header can't be identified with certainty")
 
 
 def _locate_in_sheet(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str]], names: Sequence[str]) -> Header:
@@ -186,12 +189,12 @@ def _locate_in_sheet(rules: ColumnRules, path: Path, rows: Sequence[Sequence[str
 
 
 def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: str) -> Table | None:
-    """Read the allowed columns of a file of text; None if it has no column that the site names."""
+    """Read the allowed columns of a delimited text file; None if it has no column that the site's rules name."""
     length = count_lines(path)
     with _open_text(path) as text:
         start, opened_as = text.read(_START), text.encoding
     if rules.limiting_rule and holds_records(start):
-        raise _refuse_table(rules, path, "names columns, and this task can't tell those of JSON or XML")
+        raise _refuse_table(rules, path, "names columns, and this task can't identify the columns of JSON or XML")
     stated = re.match(r'"?sep=([^"\n])', start)
     tops = {each: _split_start(start, each) for each in (stated[1] if stated else SEPARATORS)}
     scores = {each: _score_header(rows, rules.known) for each, rows in tops.items() if rows}
@@ -232,7 +235,7 @@ def _open_text(path: Path) -> Iterator[io.TextIOWrapper]:
 
 
 def _split_start(start: str, separator: str) -> list[list[str]]:
-    """Return the first rows of a text, as far as they can be read with a separator."""
+    """Parse the first rows of a text with a separator, stopping at the first error."""
     rows = list[list[str]]()
     with suppress(csv.Error):
         for row in islice(csv.reader(io.StringIO(start), delimiter=separator, skipinitialspace=True), SAMPLE):
@@ -243,14 +246,16 @@ def _split_start(start: str, separator: str) -> list[list[str]]:
 def _read_body(
     path: Path, separator: str, skipped: int, width: int, places: Sequence[int]
 ) -> tuple[list[int], list[list[str]]]:
-    """Return the first line of each row below the header, and the cells of some columns.
+    """Read the rows below the header; return each row's line number, and the cells of the columns at `places`.
 
     Raises:
         DataError: If a row has more cells than the header, or a quotation does not end with its cell. The value of one
             column could end up in another one then.
     """
     lines, columns, line = list[int](), [list[str]() for _ in places], 1
-    hint = "write quotation marks around cells that hold the separator or a quotation mark, and a name for each column"
+    hint = (
+        "put quotation marks around cells that contain the separator or a quotation mark, and give each column a name"
+    )
     with _open_text(path) as text:
         reader = csv.reader(text, delimiter=separator, skipinitialspace=True, strict=True)
         try:
@@ -268,7 +273,7 @@ def _read_body(
 
 
 def _decode(path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]) -> ByName[Cells]:
-    """Return columns in the given encoding; without one in UTF-8, or else in Windows-1252, which is noted."""
+    """Decode names and cells in the given encoding; without one, as UTF-8 or else as Windows-1252, with a note."""
     with open_content(path) as file:
         is_wide = encoding_of(file.read(4)) != "utf-8-sig"
     if not encoding and any(_NOT_UTF8.search("".join(each)) for each in (names, *cells)):

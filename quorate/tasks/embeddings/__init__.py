@@ -1,4 +1,4 @@
-"""Sparse tasks: models that are a huge embedding table, of which a batch touches few rows.
+"""Sparse tasks: models that consist of a huge embedding table, of which each batch touches only a few rows.
 
 Only touched rows are ever held in memory. The counterpart of `quorate.tasks.Task`.
 """
@@ -18,7 +18,7 @@ from quorate.tasks import Data
 
 
 class Rows(NamedTuple):
-    """The touched rows of a table; all others have their initial values.
+    """The touched rows of an embedding table; all other rows still have their initial values.
 
     Args:
         ids: (n,), int64, ascending.
@@ -35,13 +35,13 @@ class SampleStream(Protocol):
     def __len__(self) -> int: ...
 
     def read(self, start: int, stop: int) -> Iterator[Data]:
-        """Yield the samples from `start` to before `stop` in pieces; raise a `DataError` if one is not valid."""
+        """Yield the samples in the range [`start`, `stop`) in chunks; raise `DataError` if a sample is invalid."""
 
     def digest(self) -> str | None:
-        """Return a digest by which changed data are noticed."""
+        """Return a hash of the data, used to detect changes."""
 
     def require_all(self) -> None:
-        """Refuse data of which this machine lacks a part."""
+        """Raise if part of the data is missing on this machine."""
 
 
 @dataclass(frozen=True)
@@ -51,15 +51,16 @@ class SparseTask:
     Args:
         rows: number of rows of the table; samples refer to them by ids from 0 to rows - 1.
         width: length of a row.
-        initial: (ids (n,), rand) -> (n, width), the initial values of rows, each a function of its id; of one dtype.
+        initial: (ids (n,), rand) -> (n, width), the rows' initial values; each depends only on its id, and the dtype is
+            always the same.
         model: (rows (u, width), x (b, fields)) -> output (b, ...), where x holds positions in `rows`, not ids.
         loss: (output, y) -> scalar, the *mean* over the batch's samples.
         train: training data, divided among the workers; x (n, fields), int64, holds ids.
         test: test data, for evaluation only.
         metrics: name -> (output, y) -> float over the whole test set.
         l2: adds l2/2 * |row|^2 to every worker's loss for each row that its batch touches.
-        settled: settings that followed from the data, and are stored with a run.
-        notes: what was assumed or left out.
+        settled: settings derived from the data, which are stored with a run.
+        notes: remarks on what was assumed or left out.
 
     Raises:
         DataError: if x does not hold ids.
@@ -81,7 +82,7 @@ class SparseTask:
     """See `quorate.tasks.Task`."""
     called: ClassVar[str] = "an embedding table"
     program: ClassVar[str] = "sparse_server"
-    """One that trains it."""
+    """The name of a program that can train this kind of task."""
 
     def __post_init__(self) -> None:
         parts = {"training": self.train, "test": self.test}

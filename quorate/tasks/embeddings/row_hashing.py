@@ -1,4 +1,4 @@
-"""Hash functions of a row's id: its server, its slot in a hash table, and its initial values.
+"""Hash functions that map an embedding row's id to its server, its hash table slot, and its initial values.
 
 Source: Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, section 5, whose function
 mix64 is used here in its variant 13 by Stafford; as a function of a counter, not of a state.
@@ -24,7 +24,7 @@ _DEVIATION = math.sqrt(_UNIFORMS * (_RANGE**2 - 1) / 12)
 
 
 def mix64(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Apply mix64, in place."""
+    """Apply SplitMix64's bit mixing function to an array, in place, and return it."""
     for shift, factor in zip((30, 27), _FACTORS, strict=True):
         z ^= z >> np.uint64(shift)
         z *= np.uint64(factor)
@@ -33,6 +33,7 @@ def mix64(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def _numbers(ids: Tensor, seed: int) -> NDArray[np.uint64]:
+    """Return a seeded 64-bit hash of each id."""
     return mix64(ids.numpy().view(np.uint64) + np.uint64((seed * _STEP + _STEP) % (1 << 64)))
 
 
@@ -46,7 +47,7 @@ def hash_ids(ids: Tensor, seed: int) -> Tensor:
 
 
 def hashed_normal(ids: Tensor, columns: int, rand: Rand) -> Tensor:
-    """Return nearly normal numbers (n, columns), float32, of mean 0 and variance 1, each a function of id and column.
+    """Return approximately standard normal values (n, columns), float32, each determined by its id and column.
 
     Each is the sum of four uniform numbers, so that none exceeds 3.47, and the bits are the same on every machine.
 
@@ -62,7 +63,7 @@ def hashed_normal(ids: Tensor, columns: int, rand: Rand) -> Tensor:
 
 
 def find_distinct(ids: Tensor) -> tuple[Tensor, Tensor]:
-    """Return `torch.unique(ids, return_inverse=True)` of ids that are not negative, several times faster.
+    """Compute `torch.unique(ids, return_inverse=True)` for non-negative ids, several times faster.
 
     Each id is packed with its position into one number, because numpy sorts numbers much faster than indices.
     """
@@ -85,7 +86,7 @@ def split_by_server(ids: Tensor, servers: int, by_remainder: bool = False) -> tu
 
     Args:
         ids: (n,), int64, ascending.
-        by_remainder: the server is the id modulo the number of servers, instead of its hash.
+        by_remainder: whether to assign by the id itself modulo the number of servers, instead of by its hash.
 
     Returns:
         Each server's ids, ascending, and the position (n,) of each id in their concatenation.

@@ -1,9 +1,9 @@
-"""Writes a chat with a model's template, and finds the answers in the result.
+"""Renders a chat with a model's chat template, and locates the assistant's answers in the result.
 
 A template is a program, which may trim messages, merge them, rewrite earlier turns or add something at the end. So the
-text of a part of a chat need not be a part of the whole chat's text. Here the chat is written a second time, with a
+text of a partial chat need not be a prefix of the whole chat's text. Here the chat is rendered a second time, with a
 marker at the end of each message. The markers show where each message is, and which ones the template leaves out. An
-answer begins after what the generation prompt adds to the message before it, and ends with the token that closes it.
+answer begins after the generation prompt that follows the previous message, and ends with the token that closes it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from quorate.tasks.language.formats import Chat
 from quorate.tasks.language.messages import ANSWERS, REASONING, Message, UnsupportedChat
 
 DATE = datetime(2024, 7, 26)
-"""Today, for templates that write the date; otherwise a training would depend on its day. It is Llama 3's default."""
+"""The fixed "today" for templates that include the date, so that runs are reproducible. It is Llama 3's default."""
 _GENERATION = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _UNCLOSED = re.compile(r"(<[^<>\s]*|\[[^\[\]\s]*)\Z")
 _NO_REASONING = "the template leaves out reasoning in {} chats"
@@ -31,7 +31,7 @@ _NO_END = "in {} chats, the template closes an answer with no special token, so 
 
 
 class Answer(NamedTuple):
-    """The characters of an answer in the text of a chat, and whether it is learnt."""
+    """The character range of an answer in a rendered chat, and whether it counts in the loss."""
 
     start: int
     end: int
@@ -39,7 +39,7 @@ class Answer(NamedTuple):
 
 
 class WrittenChat(NamedTuple):
-    """The text of a chat.
+    """A chat rendered as text, with the positions of its answers.
 
     Args:
         messages: the messages as the template got them.
@@ -53,7 +53,7 @@ class WrittenChat(NamedTuple):
 
 
 class _Field(NamedTuple):
-    """A text in a message: "content", "reasoning", or the name of the tool in a "call", of which there may be many."""
+    """Identifies one text in a message: its "content", its "reasoning", or the tool name of the `call`-th "call"."""
 
     message: int
     kind: str
@@ -92,13 +92,13 @@ class ChatTemplate:
         return bool(_GENERATION.search(self._tokenizer.get_chat_template(None, list(chat.tools) or None)))
 
     def write(self, chat: Chat) -> WrittenChat:
-        """Return the text of a chat, and its answers.
+        """Render a chat as text, and locate its answers.
 
         Raises:
             UnsupportedChat: if the template refuses the chat, or leaves out a question, a call or an answer.
         """
         if self._arguments & chat.options.keys():
-            raise UnsupportedChat("`chat_template_kwargs` holds an argument that is no variable of the template")
+            raise UnsupportedChat("`chat_template_kwargs` has an argument that is not a variable of the template")
         messages, text = self._render_variants(chat)
         marker = "QZ"
         while marker in text:
@@ -118,7 +118,9 @@ class ChatTemplate:
             remarks.append(f"in {{}} chats, the template gets the date {DATE:%Y-%m-%d}, so that a run can be repeated")
 
         def align(count: int, asks: bool) -> tuple[int, str]:
-            """Return the place of the last marker of the first messages, and what follows it if the chat ends there."""
+            """Render the first `count` messages; return their last marker's position in the full text, and the text
+            after it.
+            """
             part = self._render(chat, marked[:count], asks) if asks or count < len(marked) else written
             last = next((each for each in reversed([*pattern.finditer(part)]) if int(each[1]) in places), None)
             return (places[int(last[1])], pattern.sub("", part[last.end() :])) if last else (0, pattern.sub("", part))
@@ -140,11 +142,11 @@ class ChatTemplate:
         return WrittenChat(text, answers, messages, list(dict.fromkeys(remarks)))
 
     def _find_end(self, text: str, start: int, place: int, closing: str) -> tuple[int, bool]:
-        """Return the end of an answer, and whether a special token closes it.
+        """Return the position at which an answer ends, and whether a special token closes it.
 
         Args:
-            place: of the last marker up to the answer's end.
-            closing: what follows that marker if the answer is the last message.
+            place: position of the last marker before the answer's end.
+            closing: the text that follows that marker if the answer is the last message.
         """
         end = max(start, place + _count_common(text[place : place + len(closing)], closing))
         begin = max(start, place)
@@ -161,6 +163,9 @@ class ChatTemplate:
         return (found.end(), True) if found else (end, False)
 
     def _render(self, chat: Chat, messages: Sequence[Mapping[str, Any]], asks: bool = False) -> str:
+        """Render messages as text, with the generation prompt if `asks`; raise `UnsupportedChat` if the template
+        fails.
+        """
         try:
             return str(self.apply(chat, messages, tokenize=False, add_generation_prompt=asks))
         except MemoryError:
@@ -169,7 +174,7 @@ class ChatTemplate:
             raise UnsupportedChat("the model's template refuses them", str(error)) from error
 
     def _render_variants(self, chat: Chat) -> tuple[list[dict[str, Any]], str]:
-        """Return the messages in the form that the template expects, and their text.
+        """Try several encodings of tool calls; return the messages in the form that renders best, and their text.
 
         OpenAI's format has null as the content of a call, and its arguments as a text of JSON. Some templates expect
         that; others fail, write "None", or quote the JSON once more.
@@ -205,9 +210,14 @@ class ChatTemplate:
     def _mark(
         self, chat: Chat, messages: Sequence[dict[str, Any]], text: str, marker: str
     ) -> tuple[list[_Field], list[dict[str, Any]], str]:
-        """Return the fields in which a marker changes nothing else, the marked messages, and their text."""
+        """Add markers to all fields where they don't alter the rendering; return those fields, the messages and the
+        text.
+        """
 
         def try_marking(fields: Sequence[_Field]) -> tuple[list[dict[str, Any]], str] | None:
+            """Return the marked messages and their text, or None if marking these fields changes anything else in the
+            text.
+            """
             marked = _add_markers(messages, fields, marker)
             try:
                 written = self._render(chat, marked)
@@ -224,6 +234,7 @@ class ChatTemplate:
         return fields, *found
 
     def _is_same_without_tools(self, chat: Chat, messages: Sequence[Mapping[str, Any]], text: str) -> bool:
+        """Return whether the template ignores the chat's tools, i.e. renders the same text without them."""
         try:
             return self._render(chat._replace(tools=()), messages) == text
         except UnsupportedChat:
@@ -232,7 +243,7 @@ class ChatTemplate:
 
 @cache
 def _fix_date(template: str) -> str:
-    """Return a template whose `strftime_now` formats `DATE`; `transformers` lets callers pass no function."""
+    """Return the template with `strftime_now` redefined to format `DATE`; `transformers` offers no hook for this."""
     if "strftime_now" not in template:
         return template
     codes = {f"%{letter}": DATE.strftime(f"%{letter}") for letter in "aAbBdHIjmMpSyYzZ"}
@@ -244,17 +255,17 @@ def _fix_date(template: str) -> str:
 
 
 def _compile_any(texts: Sequence[str]) -> re.Pattern[str]:
-    """Return a pattern that matches the longest of some texts."""
+    """Return a regular expression that matches any of the texts, preferring the longest."""
     return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
 
 
 def count_shared(first: Iterable[object], second: Iterable[object]) -> int:
-    """Return the length of the common beginning of two sequences."""
+    """Return the length of the common prefix of two sequences."""
     return sum(1 for _ in takewhile(bool, map(eq, first, second)))
 
 
 def _count_common(text: str, other: str) -> int:
-    """Return the length of the common beginning of two texts, without the start of two different tags."""
+    """Return the length of two texts' common prefix, excluding a trailing partial tag in which they diverge."""
     common = other[: count_shared(text, other)]
     return len(common if common == other else _UNCLOSED.sub("", common))
 
@@ -269,7 +280,7 @@ def _list_calls(message: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _convert_arguments(messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return messages whose calls have objects as arguments in place of texts of JSON, and the other way round."""
+    """Return the messages with tool call arguments converted from JSON strings to objects, and vice versa."""
     converted = deepcopy(list(messages))
     for call in (each for message in converted for each in _list_calls(message)):
         arguments = call.get("arguments", "{}")
@@ -282,6 +293,7 @@ def _convert_arguments(messages: Sequence[dict[str, Any]]) -> list[dict[str, Any
 
 
 def _list_fields(messages: Sequence[Mapping[str, Any]]) -> list[_Field]:
+    """Return a `_Field` for each non-empty reasoning, content and tool call in the messages."""
     fields = list[_Field]()
     for number, message in enumerate(messages):
         if any(isinstance(message.get(key), str) and message[key].strip() for key in REASONING):
@@ -293,7 +305,7 @@ def _list_fields(messages: Sequence[Mapping[str, Any]]) -> list[_Field]:
 
 
 def _add_markers(messages: Sequence[dict[str, Any]], fields: Sequence[_Field], marker: str) -> list[dict[str, Any]]:
-    """Return messages with a numbered marker in each field, before the blanks at its end, which a template may trim."""
+    """Return the messages with a numbered marker in each field, before trailing whitespace that a template may trim."""
     marked = [deepcopy(each) if "tool_calls" in each else dict(each) for each in messages]
     for number, field in enumerate(fields):
         message = marked[field.message]
@@ -308,19 +320,19 @@ def _check_omissions(messages: Sequence[Mapping[str, Any]], omitted: Sequence[_F
     """Return remarks on the fields that a template has left out.
 
     Raises:
-        UnsupportedChat: if the chat makes no sense without one of them.
+        UnsupportedChat: if an essential field, such as a tool call or a user's message, was left out.
     """
     remarks = list[str]()
     for field in omitted:
         message = messages[field.message]
         if field.kind == "call":
-            raise UnsupportedChat("the model's template does not write calls of tools")
+            raise UnsupportedChat("the model's template does not write tool calls")
         if field.kind == "reasoning":
             remarks.append(_NO_REASONING)
         elif message["role"] in ("system", "developer"):
             remarks.append("the template leaves out a system message in {} chats")
         elif _list_calls(message):
-            remarks.append("the template leaves out the text beside a call of a tool in {} chats")
+            remarks.append("the template leaves out the text that accompanies a tool call in {} chats")
         else:
             raise UnsupportedChat("the model's template does not write all messages", f"its role is {message['role']}")
     return remarks

@@ -1,4 +1,4 @@
-"""The tokens of many documents in one array, and how each kind of document gets its tokens."""
+"""Stores the tokens of many documents in one array, and tokenizes each kind of document."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class Spans(NamedTuple):
     """Documents, or parts of them, in a corpus; each field is (n,), int64.
 
     Args:
-        starts: the places of their first tokens.
-        sizes: the numbers of their tokens.
-        owners: the numbers of their owners.
+        starts: the positions of their first tokens.
+        sizes: their lengths in tokens.
+        owners: the indices of their owners.
         origins: see `Document`; `NOBODY` outside a site.
     """
 
@@ -39,15 +39,15 @@ class Spans(NamedTuple):
     origins: np.ndarray
 
     def select(self, which: np.ndarray | slice) -> Spans:
-        """Return some of them."""
+        """Return the spans selected by an index array, a mask or a slice."""
         return Spans(*(each[which] for each in self))
 
 
 class Corpus:
-    """Tokens in two or four bytes each, and the places at which they begin or cease to be learnt.
+    """A compact token store, two or four bytes per token, with a run-length encoded loss mask.
 
     Args:
-        size: number of different tokens.
+        size: the vocabulary size.
     """
 
     def __init__(self, size: int) -> None:
@@ -58,8 +58,8 @@ class Corpus:
         """Append a document.
 
         Args:
-            parts: its tokens.
-            learnt: (n,), whether each is learnt; None: all are.
+            parts: the document's tokens, in chunks.
+            learnt: (n,), the loss mask: whether each token counts in the loss; None: all do.
 
         Raises:
             DataError: if the tokens don't fit into the machine's memory.
@@ -82,35 +82,35 @@ class Corpus:
 
     @property
     def is_all_learnt(self) -> bool:
-        """Whether all documents are plain texts."""
+        """Whether no token is masked out of the loss, as with plain texts."""
         return not self._switches
 
     def count_learnt(self) -> int:
-        """Return the number of tokens that are learnt; the first one of a document never is."""
+        """Return the number of tokens that count in the loss; a document's first token never does."""
         switches, starts = np.frombuffer(self._switches, dtype=np.int64), self.documents.starts
         return len(self._tokens) - int((switches[1::2] - switches[::2]).sum()) - int(self.take(starts).learnt.sum())
 
     def take(self, places: np.ndarray) -> Tokenized:
-        """Return the tokens at some places (n,)."""
+        """Return the tokens and their loss mask at the given positions (n,)."""
         tokens = np.frombuffer(self._tokens, dtype=self._tokens.typecode)[places].astype(np.int64)
         switches = np.frombuffer(self._switches, dtype=np.int64)
         return Tokenized(tokens, np.searchsorted(switches, places, side="right") % 2 == 0)
 
 
 class Encoder:
-    """Gives documents their tokens. Training and `quorate data` both use it.
+    """Tokenizes documents into a corpus. Training and `quorate data` both use it.
 
     Args:
-        length: tokens that are predicted in a sequence. A document with a prompt is cut after them, as a later part
-            would be learnt without the prompt.
-        remarks: counts what is cut or left out.
+        length: number of predicted tokens in a sequence. A document with a prompt is truncated there, because a later
+            part would be trained on without its prompt.
+        remarks: collector that counts what is truncated or left out.
     """
 
     def __init__(self, tokens: Tokens, length: int, remarks: Remarks) -> None:
         self._tokens, self._length, self._remarks = tokens, length, remarks
 
     def add_all(self, documents: Iterable[Document], corpus: Corpus) -> Iterator[Document]:
-        """Append documents to a corpus, and yield each one that is not left out.
+        """Tokenize documents into a corpus, and yield each document that was not left out.
 
         Raises:
             DataError: if a document has tokens that the model doesn't know, or all are left out.
@@ -132,7 +132,7 @@ class Encoder:
             )
 
     def _encode_text(self, text: str | bytes) -> Iterator[Sequence[int] | np.ndarray]:
-        """Yield the tokens of a text in parts, and the end token unless the text ends with it."""
+        """Yield a text's tokens in chunks, followed by the end token unless the text already ends with it."""
         parts: Iterable[Sequence[int] | np.ndarray]
         if isinstance(text, bytes):
             parts = self._tokens.encode_long(decode_in_pieces(text))
@@ -148,7 +148,7 @@ class Encoder:
             yield [self._tokens.end]
 
     def _encode_with_prompt(self, document: Document) -> Tokenized | None:
-        """Return the tokens of a document of which some may not be learnt; None if it is left out."""
+        """Return tokens and loss mask of a chat, a completion or a pre-tokenized record; None if it is left out."""
         content, where = document.content, document.where
         assert not isinstance(content, str | bytes)
         if isinstance(content, Tokenized):
@@ -175,7 +175,9 @@ class Encoder:
         return self._cut(found, "chats", where)
 
     def _encode_completion(self, content: Completion, where: str) -> Tokenized:
-        """Tokenize both texts as one, and learn from where its tokens differ from the prompt's own, as TRL does."""
+        """Tokenize prompt and completion together, and mask the prefix shared with the prompt's own tokens, as TRL
+        does.
+        """
         prompt = self._tokens.encode(content.prompt)
         tokens = np.concatenate([np.asarray(each, dtype=np.int64) for each in self._encode_text("".join(content))])
         start = count_shared(prompt, tokens)
@@ -188,7 +190,9 @@ class Encoder:
         return Tokenized(tokens, np.arange(len(tokens)) >= start)
 
     def _select_answers(self, messages: Sequence[Message], where: str) -> list[Message]:
-        """Return the messages of a chat, of which answers without a question or without content are not learnt."""
+        """Return the messages with only valid answers marked for the loss: those that follow a question and have
+        content.
+        """
         found, remarks, is_asked = list[Message](), list[str](), False
         for message in messages:
             is_asked = is_asked or message.role != ANSWERS
@@ -210,7 +214,7 @@ class Encoder:
         return found
 
     def _cut(self, document: Tokenized, kind: str, where: str) -> Tokenized | None:
-        """Return the beginning of a document that fits into a sequence; None if nothing is learnt there."""
+        """Truncate a document to the sequence length; None if no token that counts in the loss remains."""
         places, most = np.flatnonzero(document.learnt[1:]) + 1, self._length
         if not len(places):
             self._remarks.add(f"left out {{}} {kind} in which no token is learnt", where)

@@ -48,9 +48,9 @@ class Document(NamedTuple):
     """A text, a chat, a prompt with its completion, or tokens.
 
     Args:
-        owner: whom it belongs to: a number, or what stands in a column.
-        origin: the number of its person, row or file, at a site; see `quorate.tasks.data_gate.people`.
-        where: its file and its place in it, for notes and errors.
+        owner: the document's owner: a number, or the value of the owner column.
+        origin: the id of its person, row or file, when read at a site; see `quorate.tasks.data_gate.people`.
+        where: the file and the location within it, for notes and errors.
     """
 
     content: Content | Sequence[Message]
@@ -62,7 +62,9 @@ class Document(NamedTuple):
 def read_documents(
     data: Path | None, names: str | Sequence[str], column: str, owner: str, separator: str = ""
 ) -> tuple[list[Document], list[str]]:
-    """Return all documents of files, and notes; see `iterate_documents`. A chat without tools is its messages."""
+    """Read all documents of the files, and return them with notes; see `iterate_documents`. A chat without tools or
+    options is returned as its list of messages.
+    """
     remarks, found = Remarks(), list[Document]()
     for document in iterate_documents(data, names, Selection(column=column), owner, separator, remarks):
         if isinstance(content := document.content, bytes):
@@ -76,15 +78,15 @@ def read_documents(
 def iterate_documents(
     data: Path | None, names: str | Sequence[str], selection: Selection, owner: str, separator: str, remarks: Remarks
 ) -> Iterator[Document]:
-    """Yield the documents of files that are not empty, one at a time.
+    """Yield the non-empty documents of the files, one at a time.
 
     Args:
-        names: of the files below the data folder, or patterns, or folders that `save_to_disk` of `datasets` wrote.
+        names: file names or patterns below the data folder, or folders written by `save_to_disk` of `datasets`.
         selection: the fields of records that are read.
-        owner: the column or key that names each document's owner; "": a table or a file of JSON is one owner's, and so
-            is a folder of text files.
-        separator: between the documents of a text file; "": each file is one.
-        remarks: counts the formats that are found, and what is left out.
+        owner: the column or key that names each document's owner; "": each table, JSON file or folder of text files is
+            one owner.
+        separator: the text that separates documents in a text file; "": each file is one document.
+        remarks: collector that counts the formats found, and what is left out.
 
     Raises:
         DataError: if a file can't be read, or there is no document.
@@ -111,7 +113,7 @@ def iterate_documents(
 
 
 def _expand(folder: Path, name: str) -> list[str]:
-    """Return the name of a file as it is, and that of a folder that `save_to_disk` wrote as those of its files."""
+    """Expand a folder written by `save_to_disk` to the names of its shard files; return any other name as `[name]`."""
     gate, saved = get_gate(), folder / name
     paths = [each for pattern in ("data-*.arrow", "*/data-*.arrow") for each in sorted(saved.glob(pattern))]
     paths = [each for each in paths if _SHARD.fullmatch(each.name)]
@@ -122,12 +124,14 @@ def _expand(folder: Path, name: str) -> list[str]:
         raise DataError(f"`{name}` holds a data set in splits", f"name one as `file`, and one as `test_file`: {splits}")
     if {int(_SHARD.sub(r"\1", each)) for each in own} != {len(own)}:
         raise DataError(
-            f"`{name}` lacks files of its data set, or has those of two", "save it again to an empty folder"
+            f"`{name}` lacks some files of its data set, or mixes the files of two data sets",
+            "save it again to an empty folder",
         )
     return [f"{name}/{each}" for each in own]
 
 
 def _read_text_file(path: Path, name: str, separator: str, remarks: Remarks) -> Iterator[Document]:
+    """Yield the non-empty documents of a plain text file, split at `separator`."""
     gate, (text, guess), between = get_gate(), read_utf8(path), separator.encode(errors="replace")
     if guess:
         remarks.add(f"read {{}} files {guess}", f"`{name}`")
@@ -148,14 +152,15 @@ def _read_text_file(path: Path, name: str, separator: str, remarks: Remarks) -> 
 
 
 def _list_origins(origins: Tensor | None, count: int) -> Sequence[int | None]:
+    """Return the first origin of each row as a list, or `count` times None if the origins are unknown."""
     return [None] * count if origins is None else origins[:, 0].tolist()
 
 
 class _RecordFile:
-    """A table or a file of JSON.
+    """Reads documents from a table or a JSON file.
 
     Args:
-        name: its path below the data folder.
+        name: the file's path below the data folder.
         whose: the owner of its documents, unless the field `owner` names one.
     """
 
@@ -167,7 +172,7 @@ class _RecordFile:
         self._gate = get_gate()
 
     def read(self) -> Iterator[Document]:
-        """Yield its documents."""
+        """Yield the file's documents."""
         notes, selection = list[str](), self._selection
         if self._gate is not None:
             named = [self._owner, selection.prompt, "" if selection.column == TEXT else selection.column]
@@ -190,7 +195,9 @@ class _RecordFile:
         self._remarks.notes += notes
 
     def _rename_columns(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Yield rows with the names that `site.toml` gives their columns; capitals and punctuation don't count."""
+        """Yield the records with their columns renamed as `site.toml` says; case and punctuation are ignored in
+        matching.
+        """
         selection, names = self._selection, dict[str, str]()
         spelt = {
             normal(each): each for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner) if each
@@ -208,12 +215,14 @@ class _RecordFile:
             yield record._replace(fields={name: record.fields[each] for each, name in names.items()})
 
     def _holds_only_texts(self, first: Mapping[str, Any]) -> bool:
-        """Return whether a table is one of plain texts, judging by its first row."""
+        """Return whether a table holds plain texts rather than chats or tokens, judging by one row."""
         layouts, column = self._selection.list_layouts(first), self._selection.column
         return layouts == [Layout("text", (column,))] and not isinstance(first[column], list | dict)
 
     def _read_text_column(self) -> Iterator[Document]:
-        """Yield the texts of a table, which is read as the other tasks read it: "n/a" is missing, for example."""
+        """Yield a document for each text in a table, read with the usual table reader, so that e.g. "n/a" is
+        missing.
+        """
         column, owner = self._selection.column, self._owner
         rows = read_rows(self._folder, self._name, texts=[column, *([owner] if owner else [])], literal=True)
         self._remarks.notes += rows.notes
@@ -228,6 +237,9 @@ class _RecordFile:
                 yield Document(text, others[0], others[1], f"`{self._name}`, text {number + 1}")
 
     def _read_record(self, record: Record) -> Iterator[Document]:
+        """Detect a record's format, and yield its documents; unsupported or empty records are counted in the
+        remarks.
+        """
         where, fields = f"`{self._name}`, {record.place}", record.fields
         if (layout := self._selection.choose_layout(fields, where)) is None:
             raise self._explain_missing_fields(fields, where)
@@ -243,7 +255,7 @@ class _RecordFile:
                 used = [[fields[name] for name in layout.fields], chat.tools, chat.options]
                 require_allowed_keys(self._gate, layout.fields[-1], used, parse_nested)
             elif layout.format == "completion" and self._loses_blanks:
-                self._remarks.add("of {} completions, a leading blank is kept only if the cell has quotation marks")
+                self._remarks.add("in {} completions, a leading space is kept only if the cell has quotation marks")
         self._remarks.add(f"read {{}} records as {layout}" if contents else _EMPTY)
         for remark in list_unread(layout, fields, contents[0]) if contents else ():
             self._remarks.add(remark, where)
@@ -253,14 +265,14 @@ class _RecordFile:
 
     @cached_property
     def _loses_blanks(self) -> bool:
-        """Whether the gate's own reader of CSV has read the file, which skips the blanks after a separator."""
+        """Whether the file was read by the gate's own CSV reader, which drops spaces after a separator."""
         assert self._gate is not None
         if suffix_of(self._path) in (*JSON, *NESTED) or not is_delimited(self._path):
             return False
         return bool(self._gate.rules.person or self._gate.find_column_rules(self._path).limiting_rule)
 
     def _explain_missing_fields(self, fields: Mapping[str, Any], where: str) -> DataError:
-        """Return the error for a record in no format, unless a site's rules are the cause."""
+        """Return the error for a record that matches no format; raise `DataRefused` if a site's rule is the cause."""
         selection = self._selection
         wanted = {
             "chat": [MESSAGES],

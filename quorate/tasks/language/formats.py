@@ -36,7 +36,7 @@ _NAMES = {
 
 
 class Chat(NamedTuple):
-    """Messages, of which the answers are learnt.
+    """A list of chat messages, in which only the answers count in the loss.
 
     Args:
         tools: the JSON schemas of the tools that answers may call.
@@ -49,25 +49,25 @@ class Chat(NamedTuple):
 
 
 class Completion(NamedTuple):
-    """Two texts, of which the second continues the first and is learnt."""
+    """A prompt and its continuation, of which only the continuation counts in the loss."""
 
     prompt: str
     completion: str
 
 
 class Tokenized(NamedTuple):
-    """Tokens (n,), and whether each is learnt (n,)."""
+    """Token ids (n,), and the loss mask (n,) that says which of them are trained on."""
 
     tokens: np.ndarray
     learnt: np.ndarray
 
 
 Content = str | bytes | Chat | Completion | Tokenized
-"""What a document holds. A long text is held as its UTF-8, which takes less memory."""
+"""The content of a document. A long text is kept as UTF-8 bytes, which take less memory."""
 
 
 class Layout(NamedTuple):
-    """A format, and the fields that hold a record's content in it."""
+    """A record format, and the names of the fields that hold the record's content."""
 
     format: str
     fields: tuple[str, ...]
@@ -85,7 +85,9 @@ class Selection:
     prompt: str = ""
 
     def list_layouts(self, fields: Mapping[str, Any]) -> list[Layout]:
-        """Return all layouts that the settings allow and whose fields a record has, even if they are null."""
+        """Return the layouts that the settings allow and whose fields all exist in the record, even if they are
+        null.
+        """
         if self.prompt:
             pair = (self.prompt, "completion" if self.column == TEXT and "completion" in fields else self.column)
             return _keep_present([Layout("chat" if self.format == "chat" else "completion", pair)], fields)
@@ -109,7 +111,9 @@ class Selection:
         return [Layout("chat", (name,)) for name, value in fields.items() if is_chat(value)]
 
     def _list_for_column(self, fields: Mapping[str, Any]) -> list[Layout]:
-        """Return the layout of a record that has the field which `column` names."""
+        """Return the layout, as a list of at most one, for a record that has the field named by the `column`
+        setting.
+        """
         value, format = fields[self.column], str(self.format)
         if format == "auto":
             is_tokens = self.column == "input_ids" or (isinstance(value, list) and value and isinstance(value[0], int))
@@ -119,10 +123,10 @@ class Selection:
         return _keep_present([Layout(format, (*first, self.column))], fields)
 
     def choose_layout(self, fields: Mapping[str, Any], where: str) -> Layout | None:
-        """Return the layout of a record; None if it has the fields of none.
+        """Return the one layout that matches a record; None if there is none.
 
         Raises:
-            DataError: if it has several, with the settings that choose one.
+            DataError: if several layouts match; the hint gives the settings that choose one.
         """
         layouts = self.list_layouts(fields)
         filled = [each for each in layouts if all(fields[name] not in (None, "", []) for name in each.fields)]
@@ -140,11 +144,12 @@ class Selection:
 
 
 def _keep_present(layouts: Sequence[Layout], names: Collection[str]) -> list[Layout]:
+    """Return the layouts whose fields are all among `names`."""
     return [each for each in layouts if all(name in names for name in each.fields)]
 
 
 def _is_other_value(layout: Layout, fields: Mapping[str, Any]) -> bool:
-    """Return whether a field has the name of a chat by chance, as the number of a conversation has."""
+    """Return whether a field with a chat-like name holds something else, e.g. a `conversation` id."""
     value = fields[layout.fields[0]]
     if layout.format != "chat" or value is None or (layout.fields == (MESSAGES,) and TEXT not in fields):
         return False
@@ -152,10 +157,10 @@ def _is_other_value(layout: Layout, fields: Mapping[str, Any]) -> bool:
 
 
 def read_content(layout: Layout, fields: Mapping[str, Any], where: str) -> list[Content]:
-    """Return the documents of a record: one, unless it is empty or holds packed tokens.
+    """Parse a record into document contents: usually one, none if it is empty, or several if it holds packed tokens.
 
     Args:
-        where: the place of the record, for errors.
+        where: the record's location, for error messages.
 
     Raises:
         DataError: if a field has another form.
@@ -187,12 +192,12 @@ def read_content(layout: Layout, fields: Mapping[str, Any], where: str) -> list[
         messages = [Message("system", _read_text(fields, "system", where)), *messages]
     options = parse_nested(fields.get("chat_template_kwargs")) or {}
     if not isinstance(options, Mapping):
-        raise DataError(f"{where}: `chat_template_kwargs` is no object", '{"enable_thinking": false}')
+        raise DataError(f"{where}: `chat_template_kwargs` is not an object", '{"enable_thinking": false}')
     return [Chat(messages, _read_tools(fields, where), options)] if messages else []
 
 
 def list_unread(layout: Layout, fields: Mapping[str, Any], content: Content) -> list[str]:
-    """Return a sentence for `Remarks` about each field of a record that seems to matter, and is not read."""
+    """Return a `Remarks` sentence for each field of a record that looks relevant but is ignored by its format."""
     if not isinstance(content, Chat | Completion):
         return []
     is_pair = len(layout.fields) == 2 and layout.format != "alpaca"
@@ -212,18 +217,20 @@ def list_unread(layout: Layout, fields: Mapping[str, Any], content: Content) -> 
 
 
 def _read_text(fields: Mapping[str, Any], name: str, where: str) -> str:
+    """Return a record's field as a string; raise `DataError` unless it is a string or a number."""
     value = fields[name]
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise DataError(f"{where}: `{name}` is no text", "write it in quotation marks, or name another `column`")
+        raise DataError(f"{where}: `{name}` is not text", "write it in quotation marks, or name another `column`")
     return str(value)
 
 
 def _read_alpaca(fields: Mapping[str, Any], output: str, where: str) -> list[Message]:
+    """Convert a record in Alpaca's format, including its `history`, to chat messages."""
     history = parse_nested(fields.get("history")) or []
     if not isinstance(history, list) or not all(
         isinstance(each, list) and list(map(type, each)) == [str, str] for each in history
     ):
-        raise DataError(f"{where}: `history` is no list of pairs of texts", '[["Hello", "Hi"]]')
+        raise DataError(f"{where}: `history` is not a list of pairs of texts", '[["Hello", "Hi"]]')
     asked = [name for name in ("instruction", "input", "context") if fields.get(name) not in (None, "")]
     question = "\n\n".join(_read_text(fields, name, where) for name in asked)
     turns = [*history, (question, _read_text(fields, output, where))]
@@ -231,16 +238,17 @@ def _read_alpaca(fields: Mapping[str, Any], output: str, where: str) -> list[Mes
 
 
 def _read_tools(fields: Mapping[str, Any], where: str) -> list[Mapping[str, Any]]:
+    """Return a record's `tools` or `functions` as a list of JSON schemas in OpenAI's format."""
     given = parse_nested(fields.get("tools") or fields.get("functions")) or []
     tools: list[Any] = [parse_nested(each) for each in given] if isinstance(given, list) else [None]
     if not all(isinstance(each, Mapping) for each in tools):
         example = '"tools": [{"type": "function", "function": {"name": "weather", "parameters": {}}}]'
-        raise DataError(f"{where}: `tools` is no list of JSON schemas", example)
+        raise DataError(f"{where}: `tools` is not a list of JSON schemas", example)
     return [each if "function" in each or "type" in each else {"type": "function", "function": each} for each in tools]
 
 
 def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[Tokenized]:
-    """Yield the documents of a record that is tokenized already, without their padding."""
+    """Yield the documents of a pre-tokenized record with their loss masks, unpacked and without padding."""
     tokens = _read_numbers(fields, name, where)
     present = [each for each in ("labels", "attention_mask", "position_ids", *_MASKS) if fields.get(each) is not None]
     others = {each: _read_numbers(fields, each, where) for each in present}
@@ -255,7 +263,7 @@ def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[T
     if (kept & (labels != IGNORED) & (labels != tokens)).any():
         raise DataError(
             f"{where}: `labels` differ from `{name}`",
-            f"as in transformers, labels are not shifted: each is the token at its place, or {IGNORED}",
+            f"as in transformers, labels are not shifted: each equals the token at the same position, or {IGNORED}",
         )
     learnt = np.all([labels != IGNORED, *(others[each] != 0 for each in _MASKS if each in others)], axis=0)
     begins = np.zeros(len(tokens), dtype=bool)
@@ -269,11 +277,10 @@ def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[T
 
 
 def _read_numbers(fields: Mapping[str, Any], name: str, where: str) -> np.ndarray:
+    """Return a record's field as an int64 array; raise `DataError` unless it is a list of integers."""
     values = parse_nested(fields[name])
     if isinstance(values, str):
-        raise DataError(f"{where}: `{name}` is a text that is no list in JSON", SAVE_NESTED)
+        raise DataError(f"{where}: `{name}` is a text that is not a JSON list", SAVE_NESTED)
     if not isinstance(values, list) or not all(isinstance(each, int) and abs(each) < 2**62 for each in values):
-        raise DataError(
-            f"{where}: `{name}` is no list of whole numbers", "give one for each token, or remove the column"
-        )
+        raise DataError(f"{where}: `{name}` is not a list of integers", "give one for each token, or remove the column")
     return np.array(values, dtype=np.int64)

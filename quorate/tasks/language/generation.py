@@ -1,4 +1,4 @@
-"""Texts that a language model writes: tokens one after the other, with keys and values of those before in memory."""
+"""Autoregressive text generation with a language model, using a key-value cache."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from quorate.tasks.language.sampling import Score, choose_token, penalize_occurr
 
 _AT_ONCE = 2048  # tokens of a prompt
 _SCORED_AT_ONCE = 256  # tokens of a prompt whose logits are all needed
-_BEFORE = 8  # tokens, with which the first new ones are decoded: some begin with a blank only after others
+_BEFORE = 8  # prompt tokens used as context for decoding: some tokens get a leading space only after others
 
 
 class Written(NamedTuple):
-    """What is new in a text.
+    """One streamed chunk of generated text.
 
     Args:
-        text: maybe "", as some characters take several tokens.
-        tokens: number of all new ones.
-        finish: why it has ended: "stop", at its end or a text of `stop`, or "length"; None until then.
+        text: the new text; it may be "", as some characters take several tokens.
+        tokens: total number of tokens generated so far.
+        finish: why generation ended: "stop" (an end token or a stop text) or "length"; None while it continues.
     """
 
     text: str
@@ -37,20 +37,20 @@ class Written(NamedTuple):
 
 
 class Computer(Protocol):
-    """What computes a model's logits: this machine, or several."""
+    """A backend that computes a model's logits, on this machine or on several."""
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
-        """Return the logits (texts, tokens) of what follows texts, of which the last tokens are given."""
+        """Feed each text's new tokens, and return the next-token logits (texts, vocabulary)."""
 
     def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
         """Return the logits (n, vocabulary) after each of the last n tokens of one text."""
 
     def forget(self, text: int) -> None:
-        """Free the memory of a text."""
+        """Free the key-value cache of the text with this id."""
 
 
 class OneMachine:
-    """A model, or some blocks of it, with the keys and values of the texts that it continues."""
+    """Runs a model, or some of its blocks, locally, with a key-value cache for each text."""
 
     def __init__(self, model: LanguageModel) -> None:
         self._model, self._caches = model, dict[int, Cache]()
@@ -59,7 +59,9 @@ class OneMachine:
     def compute(
         self, x: Tensor, rows: Sequence[Rows], begin: int = 0, end: int | None = None, outputs: int = 1
     ) -> Tensor:
-        """Compute some of the blocks; see `LanguageModel.compute`, and `Part.outputs`."""
+        """Run the blocks from `begin` to `end` on new tokens or activations; see `LanguageModel.compute` and
+        `Part.outputs`.
+        """
         for text, start, _ in rows:
             if start == 0 or text not in self._caches:
                 self._caches[text] = Cache()
@@ -78,10 +80,10 @@ class OneMachine:
 
 
 class Continuation:
-    """A text that is being written. If the model can't see all of it, it sees the last tokens.
+    """The state of one text's generation. If the text outgrows the context, the model sees only its last tokens.
 
     Args:
-        text: its number.
+        text: the text's id.
 
     Attributes:
         new: the tokens that the model has to see next.
@@ -113,10 +115,10 @@ class Continuation:
         self._begin(len(self._written) if keeps_prompt and fits else None)
 
     def _begin(self, seen: int | None = None) -> None:
-        """Have the model see the last tokens of the text anew.
+        """Restart the key-value cache, and queue the text's last tokens to be fed to the model again.
 
         Args:
-            seen: their number; None: as many as leave room for new ones.
+            seen: number of tokens to feed; None: as many as leave room for new ones.
         """
         context, switch = self._model.context, self._model.rope_switch
         room = min(self._sampling.max_tokens - self._count, context // 2)
@@ -126,11 +128,12 @@ class Continuation:
         self._go_on(switch + 1 if switch is not None and len(self._rest) > switch else 0)
 
     def _go_on(self, least: int = 0) -> None:
+        """Move the next chunk of queued tokens, at least `least` of them if available, into `new`."""
         count = max(least, _SCORED_AT_ONCE if self._scores_prompt else _AT_ONCE)
         self.new, self._rest = self._rest[:count], self._rest[count:]
 
     def restart(self) -> None:
-        """Compute the keys and values again, since a failed step may have left them incomplete."""
+        """Schedule the key-value cache for recomputation, since a failed step may have left it incomplete."""
         if self._scores_prompt:
             self.prompt_scores.clear()
         self._begin(self._start + len(self.new) + len(self._rest))
@@ -141,17 +144,17 @@ class Continuation:
 
     @property
     def rows(self) -> Rows:
-        """The place of the new tokens."""
+        """The text id, start position and count of the tokens to feed next."""
         return Rows(self.text, self._start, len(self.new))
 
     def compute(self, computer: Computer) -> Tensor:
-        """Return the logits that `add` needs, computed without other texts."""
+        """Compute the logits that `add` needs for this text alone, without batching."""
         if self._scores_prompt:
             return computer.all_logits(torch.tensor(self.new), self.rows)
         return computer.logits(torch.tensor(self.new), [self.rows])[0]
 
     def add(self, logits: Tensor) -> int | None:
-        """Return the next token; None in the middle of a long prompt, or if no token is wanted.
+        """Sample, append and return the next token; None in the middle of a long prompt, or if no token is wanted.
 
         Args:
             logits: The logits (vocabulary,) after the new tokens; of a prompt that is scored, those after each of
@@ -194,7 +197,7 @@ class Continuation:
 
 
 def tokens_after(model: LanguageModel, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
-    """Yield the tokens that follow a prompt, up to the one that ends the text."""
+    """Generate and yield the tokens that follow a prompt, up to an end token or the token limit."""
     computer, text = OneMachine(model), Continuation(model, 1, prompt, sampling)
     while not text.over:
         token = text.add(text.compute(computer))
@@ -205,10 +208,10 @@ def tokens_after(model: LanguageModel, prompt: Sequence[int], sampling: Sampling
 def text_after(
     model: LanguageModel, prompt: Sequence[int], sampling: Sampling, tokens: Iterable[int] | None = None
 ) -> Iterator[Written]:
-    """Yield the text that follows a prompt, piece by piece; the last one says why it has ended.
+    """Generate the text that follows a prompt, and yield it in chunks; the last chunk says why it ended.
 
     Args:
-        tokens: its tokens; None: they are computed here.
+        tokens: already generated tokens to decode; None: generate them here.
     """
     decoder, held, count = Decoder(model.tokens.decode, prompt), "", 0
     for token in tokens_after(model, prompt, sampling) if tokens is None else tokens:
@@ -232,7 +235,7 @@ def _is_special_stop(model: LanguageModel, token: int, stops: Sequence[str]) -> 
 
 
 def _begun(text: str, stops: Sequence[str]) -> int:
-    """Return how many of the last characters may begin a text that ends it."""
+    """Return the length of the text's longest suffix that could be the beginning of a stop text."""
     longest = min(len(text), max(map(len, stops), default=1) - 1)
     return next((n for n in range(longest, 0, -1) if any(each.startswith(text[-n:]) for each in stops)), 0)
 
@@ -245,7 +248,7 @@ class Decoder:
         self._begin, self._done = 0, len(self._written)
 
     def add(self, token: int) -> str:
-        """Return what a further token completes."""
+        """Append a token, and return the newly completed text; "" while a character is incomplete."""
         self._written.append(token)
         new = self._new()
         if not new or new.endswith("\ufffd"):
@@ -254,9 +257,10 @@ class Decoder:
         return new
 
     def rest(self) -> str:
-        """Return what is not complete."""
+        """Return the remaining text that `add` has held back as incomplete."""
         return self._new()
 
     def _new(self) -> str:
+        """Decode the tokens that have not been returned as text yet."""
         before = self._decode(self._written[self._begin : self._done])
         return self._decode(self._written[self._begin :])[len(before) :]

@@ -1,4 +1,4 @@
-"""What a model's `generation_config` changes in its logits, by the logits processors of `transformers`."""
+"""Applies a model's `generation_config` to its logits, using the logits processors of `transformers`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ _NOT_APPLIED = (
 
 
 def make_processor(config: Any, prompt_length: int, max_tokens: int) -> Callable[[list[int], Tensor], Tensor] | None:
-    """Return a function of the tokens so far and the next logits (vocabulary,); None if nothing is changed.
+    """Return a function (tokens so far, next logits (vocabulary,)) -> logits that applies the config; None if it is a
+    no-op.
 
     The processors and their order are those of `generate` in `transformers`.
     """
@@ -53,4 +54,4 @@ def describe_unused(config: Any) -> str | None:
     names = (*(_SAMPLING if getattr(config, "do_sample", False) else ()), *_NOT_APPLIED)
     values = {name: getattr(config, name, None) for name in names}
     unused = ", ".join(f"{name} = {value}" for name, value in values.items() if value and value != 1)
-    return f"not used of the model's generation_config: {unused}" if unused else None
+    return f"ignored settings of the model's generation_config: {unused}" if unused else None

@@ -1,7 +1,7 @@
-"""How a model of `transformers` computes further tokens of texts, decided by a measurement on synthetic tokens.
+"""Chooses how a model of `transformers` generates tokens, by testing the options on synthetic tokens.
 
-The reference is the plain call of the model on the whole text. The fastest path that gives its logits is taken: our
-blocks, which let texts share a step; the cache of `transformers`; or the plain call itself, for each token.
+The reference is the plain call of the model on the whole text. The fastest path that gives the same logits is used: our
+blocks, which batch several texts in a step; the key-value cache of `transformers`; or the plain call for each token.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _Compute = Callable[[Tensor, Sequence[Part]], Tensor]
 
 
 class GenerationPath(NamedTuple):
-    """How further tokens are computed.
+    """The method by which a model computes the logits for new tokens.
 
     Args:
         way: "blocks": by `PretrainedBlocks`; "cache": with the cache of `transformers`; "plain": without a cache.
-        positions: whether the model is given `position_ids` beside its cache.
-        by_token: whether the cache takes single tokens only, so that a prompt is computed anew with each of its parts.
+        positions: whether the model is given `position_ids` in addition to its cache.
+        by_token: whether the cache accepts only single tokens, so that a prompt is recomputed with each of its chunks.
     """
 
     way: Literal["blocks", "cache", "plain"]
@@ -44,7 +44,7 @@ class GenerationPath(NamedTuple):
 
 
 def choose_generation_path(model: Any) -> GenerationPath:
-    """Measure which path gives the model's own logits."""
+    """Return the fastest generation path that reproduces the model's own logits on synthetic tokens."""
     if _is_exact(model, lambda: partial(make_blocks(model).compute, begin=0, end=None)):
         return GenerationPath("blocks")
     paths = [GenerationPath("cache", positions, by_token) for by_token in (False, True) for positions in (False, True)]
@@ -53,7 +53,7 @@ def choose_generation_path(model: Any) -> GenerationPath:
 
 
 def is_divisible(model: Any) -> bool:
-    """Measure whether the model gives its own logits if each block is computed by itself, from hidden states alone."""
+    """Test whether the model's logits are reproduced when each block runs separately, from hidden states alone."""
 
     def compute(blocks: PretrainedBlocks, x: Tensor, parts: Sequence[Part]) -> Tensor:
         x = blocks.compute(x, parts, 0, 0)
@@ -66,16 +66,16 @@ def is_divisible(model: Any) -> bool:
 
 
 def make_blocks(model: Any) -> PretrainedBlocks:
-    """Return the blocks of a model, maybe with adapters.
+    """Return a `PretrainedBlocks` wrapper for a model, which may have adapters.
 
     Raises:
-        RecipeError: if they are not known.
+        RecipeError: if the model's blocks or its attention are not supported.
     """
     return PretrainedBlocks(model, _find_cache_argument(model))
 
 
 def make_stand_in(part: Any) -> Any:
-    """Return a whole model of the architecture of a part, whose random weights share the memory of the largest one."""
+    """Build a full, randomly initialized model with a partial model's architecture; all weights share one buffer."""
     part = _without_adapters(part)
     whole: Any = type(part).__base__  # see `pretrained_blocks.load`
     with torch.device("meta"):
@@ -94,7 +94,7 @@ def make_stand_in(part: Any) -> Any:
 
 
 def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Part]) -> Tensor:
-    """Return the logits (texts, vocabulary) after the new tokens (rows,) of texts, one text after the other."""
+    """Run the model on each text's new tokens (rows,) in turn, and return the next-token logits (texts, vocabulary)."""
     taken = inspect.signature(_without_adapters(model).forward).parameters
     found, name = list[Tensor](), _find_cache_argument(model)
     for part, new in zip(parts, x.split([each.tokens for each in parts]), strict=True):
@@ -117,7 +117,9 @@ def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Pa
 
 
 def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:
-    """Return whether a path gives the logits of the plain call, for two texts that share their steps."""
+    """Return whether the function made by `prepare` reproduces the plain call's logits for two texts generated
+    together.
+    """
     texts = synthetic_tokens(model, 2, sum(first for first, _ in _STEPS))
     caches, starts = (Cache(), Cache()), [0, 0]
     try:
@@ -137,7 +139,7 @@ def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:
 
 @contextmanager
 def _shrink_windows(model: Any) -> Iterator[None]:
-    """Make all windows of attention small, so that a few tokens show what thousands would."""
+    """Temporarily shrink all attention windows, so that a few tokens exercise what would otherwise take thousands."""
     modules = list(model.modules())
     configs = [getattr(module, "config", None) for module in modules]
     owners = {id(each): vars(each) for each in (*modules, *configs) if hasattr(each, "__dict__")}
@@ -157,9 +159,11 @@ def _shrink_windows(model: Any) -> Iterator[None]:
 
 
 def _find_cache_argument(model: Any) -> str:
+    """Return the name of the argument through which the model's `forward` takes its key-value cache."""
     taken = inspect.signature(_without_adapters(model).forward).parameters
     return next((name for name in _CACHES if name in taken), "past_key_values")
 
 
 def _without_adapters(model: Any) -> Any:
+    """Return the base model inside a `peft` wrapper, or the model itself."""
     return getattr(model, "get_base_model", lambda: model)()

@@ -1,7 +1,8 @@
-"""Tokenizes a long text in windows, with the same result as at once, which takes over 100 bytes for each character.
+"""Tokenizes a long text in windows, with the same result as tokenizing it at once, which takes over 100 bytes per
+character.
 
-A token depends on the characters near it. So each window begins at a token of the window before it, and overlaps its
-end. If both have the same tokens in the middle of the overlap, they are joined there. Otherwise the first one grows.
+A token depends on the characters near it. So each window begins at a token of the previous window, and overlaps its
+end. If both have the same tokens in the middle of the overlap, they are joined there. Otherwise the first window grows.
 """
 
 from __future__ import annotations
@@ -10,17 +11,17 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 
 Encoder = Callable[[str], tuple[list[int], list[tuple[int, int]]]]
-"""Returns the tokens of a text, without special ones around it, and the first and last character of each."""
+"""A function that returns a text's tokens, without special tokens around them, and each token's character offsets."""
 WINDOW = 1 << 17  # characters
 _OVERLAP = 32  # windows overlap by this fraction of `window`
 
 
 def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WINDOW) -> Iterator[list[int]]:
-    """Yield the tokens of the text that some pieces make up, in parts."""
+    """Tokenize the concatenation of `pieces` in overlapping windows, and yield the tokens in chunks."""
     rest, text = iter(pieces), ""
 
     def read(length: int) -> str:
-        """Return up to so many characters from the beginning of the current window."""
+        """Return up to `length` characters from the start of the current window, reading more pieces as needed."""
         nonlocal text
         while len(text) <= length and (piece := next(rest, None)) is not None:
             text += piece
@@ -48,5 +49,5 @@ def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WIND
 
 
 def _find(offsets: list[tuple[int, int]], place: int) -> int:
-    """Return the number of the first token that begins at a character or after it."""
+    """Return the index of the first token that begins at or after the character position `place`."""
     return bisect_left(offsets, place, key=lambda each: each[0])

@@ -1,4 +1,4 @@
-"""Measurements of a model of `transformers` on synthetic tokens, which read no data and change no state."""
+"""Helpers that probe a model of `transformers` on synthetic tokens, without reading data or changing state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def call_plain(model: Any, tokens: Tensor, **more: Any) -> Any:
 
 
 def synthetic_tokens(model: Any, rows: int, length: int) -> Tensor:
-    """Return tokens (rows, length) that are the same everywhere, and have no special meaning for the model."""
+    """Return deterministic pseudo-random token ids (rows, length) that exclude the model's special tokens."""
     configs = model.config.to_dict(), model.config.get_text_config().to_dict()
     special = {each for config in configs for key, each in config.items() if "token_i" in key and isinstance(each, int)}
     ordinary = [each for each in range(min(configs[1].get("vocab_size") or 256, 4096)) if each not in special]
@@ -37,12 +37,14 @@ def synthetic_tokens(model: Any, rows: int, length: int) -> Tensor:
 
 
 def sample_logits(logits: Tensor) -> Tensor:
-    """Return a copy of some evenly spaced logits (..., vocabulary) of each position."""
+    """Return an evenly spaced subset of the vocabulary's logits at each position, as float32, for cheap comparisons."""
     return logits[..., :: max(1, logits.shape[-1] // _COLUMNS)].float().clamp(min=-1e4)
 
 
 def find_error(found: Tensor, expected: Tensor) -> float:
-    """Return the largest error of the logits (positions, vocabulary) of a position, relative to their spread."""
+    """Return the largest per-position error of logits (positions, vocabulary), relative to the expected ones'
+    spread.
+    """
     if found.shape != expected.shape:
         return math.inf
     allowed = expected > -1e4  # some models rule tokens out
@@ -58,7 +60,7 @@ def are_close(model: Any, tokens: Tensor, found: Tensor, expected: Tensor) -> bo
 
 
 def _measure_rounding(model: Any, tokens: Tensor) -> float:
-    """Return by how much the logits change with the last bits of the embeddings.
+    """Return the relative change of the logits when the embeddings are perturbed by float32 rounding noise.
 
     Models with very large attention scores, such as Pythia, amplify rounding a hundred times more than others.
     """
@@ -73,9 +75,10 @@ def _measure_rounding(model: Any, tokens: Tensor) -> float:
 
 
 def measure(model: Any, function: Callable[[], _T]) -> _T:
-    """Run a measurement in evaluation mode, and leave the model and the random state as they were.
+    """Call `function` with the model in evaluation mode and without gradients, then restore the modes and the random
+    state.
 
-    It gets a thread of its own, which the caller's autocast, inference mode and counters of operations don't reach.
+    It runs in its own thread, which the caller's autocast, inference mode and FLOP counters don't affect.
     """
 
     def run() -> _T:

@@ -14,7 +14,7 @@ from quorate.core.errors import DataError
 MESSAGES = "messages"
 """The key of JSON that holds a chat: a list of `{"role": "user", "content": "..."}`."""
 ANSWERS = "assistant"
-"""The role whose messages a model learns."""
+"""The role whose messages a model is trained on."""
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """The keys under which an answer may have its reasoning."""
 ROLES = ("system", "developer", "user", ANSWERS, "tool")
@@ -37,9 +37,10 @@ class Message(NamedTuple):
 
     Args:
         role: "system", "user", "tool" or "assistant", whose messages are answers.
-        content: its text; None if it has none, as a call of a tool.
-        extra: its other fields, such as `tool_calls` and `reasoning_content`, which the chat template gets as they are.
-        learnt: whether it is learnt if it is an answer.
+        content: the message's text; None if there is none, e.g. in a tool call.
+        extra: further fields, such as `tool_calls` and `reasoning_content`, which are passed to the chat template
+            unchanged.
+        learnt: whether the message counts in the loss if it is an answer.
     """
 
     role: str
@@ -53,30 +54,30 @@ class Message(NamedTuple):
 
 
 class UnsupportedChat(DataError):
-    """A chat is valid, but a model can't learn it. The problem quotes none of its text; the hint may."""
+    """A valid chat that the model can't be trained on. The error's problem quotes none of its text; the hint may."""
 
 
 def messages_of(given: Any, where: str) -> list[Message]:
-    """Return the messages of a chat, as JSON holds them.
+    """Validate a chat's JSON list of messages, and convert it to `Message` objects.
 
     Args:
-        where: the place of the chat, for errors.
+        where: the chat's location, for error messages.
 
     Raises:
         DataError: if they have another form.
     """
     if not isinstance(given, list) or not given:
-        raise DataError(f"{where}: `{MESSAGES}` is no list of messages", _EXAMPLE)
+        raise DataError(f"{where}: `{MESSAGES}` is not a list of messages", _EXAMPLE)
     return [_read_message(each, where) for each in given]
 
 
 def read_chat(given: Any, where: str) -> list[Message]:
-    """Return the messages of a chat in a data set, which may use ShareGPT's names; see `messages_of`."""
+    """Parse a chat from a data set, which may be JSON text or use ShareGPT's names; see `parse_messages`."""
     given = parse_nested(given)
     if isinstance(given, str):
         raise DataError(f"{where}: the chat is a text that is not valid JSON", SAVE_NESTED)
     if not isinstance(given, list):
-        raise DataError(f"{where}: the chat is no list of messages", _EXAMPLE)
+        raise DataError(f"{where}: the chat is not a list of messages", _EXAMPLE)
     return [_read_message(_translate(parse_nested(each), where), where) for each in given]
 
 
@@ -94,7 +95,7 @@ def is_chat(value: Any) -> bool:
 
 
 def parse_nested(value: Any) -> Any:
-    """Return the list or object that a text holds as JSON, or as pandas writes it to CSV; other values as they are."""
+    """Parse a string that holds a list or object, as JSON or as a Python literal; return other values unchanged."""
     if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
         return value
     try:
@@ -109,7 +110,7 @@ def parse_nested(value: Any) -> Any:
 
 
 def _translate(given: Any, where: str) -> Any:
-    """Return a message of ShareGPT, or of an early version of OpenAI's API, with today's names."""
+    """Convert a message in ShareGPT's or OpenAI's legacy format to the current field names and roles."""
     if not isinstance(given, Mapping):
         return given
     message = {key: value for key, value in given.items() if value is not None}
@@ -125,7 +126,7 @@ def _translate(given: Any, where: str) -> Any:
 
 
 def _read_call(given: Any, where: str) -> dict[str, Any]:
-    """Return a call of a tool in the form of `transformers`, in which `function` holds name and arguments."""
+    """Normalize a tool call to the form of `transformers`, in which `function` holds name and arguments."""
     call = parse_nested(given)
     if isinstance(call, Mapping) and "function" not in call:
         named = {key: value for key, value in call.items() if key not in ("id", "type")}
@@ -133,11 +134,12 @@ def _read_call(given: Any, where: str) -> dict[str, Any]:
     function = call["function"] if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
         example = '"tool_calls": [{"type": "function", "function": {"name": "weather", "arguments": {"city": "Rome"}}}]'
-        raise DataError(f"{where}: a call of a tool has no `name`", example)
+        raise DataError(f"{where}: a tool call has no `name`", example)
     return dict(call)
 
 
 def _read_message(given: Any, where: str) -> Message:
+    """Validate one message dict, and convert it to a `Message`."""
     fields = {key: value for key, value in given.items() if value is not None} if isinstance(given, Mapping) else {}
     role, content = fields.pop("role", None), fields.pop("content", None)
     if role == "tool" and content is not None and not isinstance(content, str) and not _has_parts(content):
@@ -150,7 +152,7 @@ def _read_message(given: Any, where: str) -> Message:
     weights = [fields.pop(key) for key in _WEIGHTS if key in fields]
     if any(each not in (0, 1) for each in weights):
         raise DataError(
-            f"{where}: the `weight` of a message is neither 0 nor 1", '"weight": 0 keeps an answer unlearnt'
+            f"{where}: the `weight` of a message is neither 0 nor 1", '"weight": 0 excludes an answer from the loss'
         )
     if not fields.get("tool_calls"):  # templates take the key alone for a call
         fields.pop("tool_calls", None)
@@ -158,6 +160,7 @@ def _read_message(given: Any, where: str) -> Message:
 
 
 def _has_parts(content: Any) -> bool:
+    """Return whether a message's content is a list of typed parts, such as text and images."""
     kinds = ("text", "input_text", "output_text", "image", "image_url")
     return isinstance(content, list) and any(
         isinstance(each, Mapping) and each.get("type") in kinds for each in content
@@ -165,8 +168,8 @@ def _has_parts(content: Any) -> bool:
 
 
 def _join_parts(parts: Sequence[Any], where: str) -> str:
-    """Return the text of content that is a list of parts."""
+    """Concatenate the text parts of a message's content; raise `UnsupportedChat` if a part is not text."""
     texts = [each.get("text") if isinstance(each, Mapping) else each for each in parts]
     if not all(isinstance(each, str) for each in texts):
-        raise UnsupportedChat(f"{where}: a message has a part that is no text, such as an image", _EXAMPLE)
+        raise UnsupportedChat(f"{where}: a message has a part that is not text, such as an image", _EXAMPLE)
     return "".join(map(str, texts))

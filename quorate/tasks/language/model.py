@@ -1,4 +1,4 @@
-"""Models that continue a text: a small one of given sizes, and what all have in common."""
+"""Causal language models: their common base class, and a small GPT of configurable size."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ def compute_surprise(logits: Tensor, tokens: Tensor) -> Tensor:
 
 
 class LanguageModel(nn.Module, ABC):
-    """The surprise at each next token, packed sequences (n, length + 1) -> (n, length): its negative log likelihood.
+    """A causal language model that maps packed sequences (n, length + 1) to each next token's loss (n, length).
 
     Args:
-        tokens: how it cuts texts.
-        context: number of tokens that it sees at once.
+        tokens: the model's tokenizer.
+        context: the context length, in tokens.
 
     Attributes:
         generation_config: that of `transformers`, if the model has one.
@@ -74,11 +74,11 @@ class LanguageModel(nn.Module, ABC):
         return torch.cat([self._surprise(part) for part in x.split(self.count_at_once(x.shape[-1] - 1))])
 
     def count_at_once(self, length: int) -> int:
-        """Return how many sequences of a length an evaluation computes at once."""
+        """Return the number of sequences of this length that an evaluation computes in one batch."""
         return count_rows_at_once(length + 1, self.tokens.size)
 
     def forward_plain(self, x: Tensor) -> Tensor:
-        """Return what `forward` does, computed by the plain call of the model on each document alone."""
+        """Compute the same per-token losses as `forward`, by calling the model on each document separately."""
         tokens, length = torch.where(x < 0, -1 - x, x), x.shape[-1] - 1
         found, padding = list[Tensor](), dict[tuple[int, int], Tensor]()
         for row, begin, end in document_spans(x):
@@ -101,20 +101,21 @@ class LanguageModel(nn.Module, ABC):
 
     @property
     def path_note(self) -> str | None:
-        """A sentence that says that the plain path is taken, and why; None if documents are packed."""
+        """A note that documents are computed separately (the plain path), and why; None if they are packed."""
         reason = self._find_plain_reason()
         return reason and f"each document is computed by itself (the plain path), which is slower: {reason}"
 
     @property
     def generation_notes(self) -> list[str]:
-        """Sentences on what differs from `generate` of `transformers`."""
+        """Notes on how generation differs from `generate` of `transformers`."""
         return []
 
     def _find_plain_reason(self) -> str | None:
+        """Return why documents must be computed separately; None if they can be packed."""
         return self._plain_reason
 
     def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
-        """Return the surprise (n,) at all tokens (n + 1,) but the first.
+        """Return the negative log likelihood (n,) of all but the first of one document's tokens (n + 1,).
 
         Args:
             ends_document: whether the last token belongs to the same document as the others.
@@ -124,13 +125,16 @@ class LanguageModel(nn.Module, ABC):
         return functional.cross_entropy(logits[0].float(), tokens[1:], reduction="none")
 
     def _surprise(self, x: Tensor) -> Tensor:
+        """Return the negative log likelihood (n, length) of each next token in packed sequences."""
         tokens, positions, sees = opened(x)
         logits = self.logits(tokens[..., :-1], positions[..., :-1], sees[..., :-1, :-1])
         return compute_surprise(logits, tokens)
 
     @abstractmethod
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
-        """Return the logits (n, length, tokens) of the next token at each position; see `opened`."""
+        """Return the next-token logits (n, length, vocabulary), given ids, positions and attention mask; see
+        `unpack`.
+        """
 
     @property
     @abstractmethod
@@ -140,19 +144,19 @@ class LanguageModel(nn.Module, ABC):
     @property
     @abstractmethod
     def width(self) -> int:
-        """The length of the vectors between blocks."""
+        """The size of the hidden states between blocks."""
 
     @abstractmethod
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
-        """Compute some of the blocks for further tokens of several texts.
+        """Run the blocks from `begin` to `end` on the new tokens of several texts, using their key-value caches.
 
         Args:
-            x: the tokens (rows,), or what the block before `begin` returns for them, (rows, width).
-            parts: the texts whose tokens these are, one after the other.
-            end: the block after the last one; None: all, and the output layer.
+            x: the new tokens (rows,), or their hidden states from the block before `begin`, (rows, width).
+            parts: the texts to which the rows belong, in order.
+            end: the block after the last one to run; None: all remaining blocks, and the output layer.
 
         Returns:
-            What the last block returns, (rows, width); or the logits (texts, tokens) of what follows each text.
+            The last block's hidden states, (rows, width); or each text's next-token logits (texts, vocabulary).
         """
 
     def save_pretrained(self, folder: str | Path) -> None:
@@ -161,14 +165,14 @@ class LanguageModel(nn.Module, ABC):
         Raises:
             RecipeError: if the model is not of `transformers`.
         """
-        raise RecipeError("a `gpt` of given sizes is not of `transformers`", "--format safetensors")
+        raise RecipeError("the built-in `gpt` is not a model of `transformers`", "--format safetensors")
 
 
 class Gpt(LanguageModel):
-    """A decoder of given sizes, as that of `tiny_gpt`, with bytes as tokens.
+    """A decoder-only transformer of configurable size, like that of `tiny_gpt`, with bytes as tokens.
 
     Args:
-        held: what is needed of it; None: all.
+        held: the parts of the model to build on this machine; None: all.
     """
 
     def __init__(
@@ -207,5 +211,6 @@ class Gpt(LanguageModel):
         return x[0] if end is not None else self._output(x[0, rows.last_rows(parts).to(x.device)])
 
     def _output(self, x: Tensor) -> Tensor:
+        """Apply the final norm and the output projection, which is tied to the embedding."""
         assert isinstance(self.embedding.characters, nn.Embedding)
         return functional.linear(self.norm(x), self.embedding.characters.weight)

@@ -1,9 +1,9 @@
-"""Documents of all lengths in sequences of one length, in which no document sees another.
+"""Packs documents of any length into sequences of one length, in which no document attends to another.
 
-A sequence holds one token more than the model sees, as the model predicts the next one of each. The first token of a
-document is stored as -1 - token, so that one tensor (n, length + 1) says where documents begin.
+A sequence holds one token more than the model's input, since the model predicts each next token. The first token of a
+document is stored as -1 - token, so that one tensor (n, length + 1) also says where documents begin.
 
-Longer documents are cut, shorter ones stay whole: each goes where it leaves the least space, the longest first.
+Longer documents are split, shorter ones stay whole: each goes where it leaves the least space, the longest first.
 Source: Ding et al., "Fewer truncations improve language modeling", ICML 2024, section 3.
 """
 
@@ -24,7 +24,7 @@ from quorate.tasks.language.documents import Document
 from quorate.tasks.language.tokens import Piece, join_pieces
 
 AT_ONCE = 1 << 19
-"""Tokens that are held as int64 at a time, where all of a corpus are processed."""
+"""The number of tokens that are widened to int64 at a time when a whole corpus is processed."""
 
 
 class Sequences(NamedTuple):
@@ -32,8 +32,8 @@ class Sequences(NamedTuple):
 
     Args:
         x: (n, length + 1), the tokens.
-        y: (n, length), how much the prediction of the next token counts: 0 where it is not learnt, and equal elsewhere.
-            They sum to n, so that a mean over sequences is the mean over all tokens.
+        y: (n, length), the loss weight of each next-token prediction: 0 where it is masked, and equal elsewhere. The
+            weights sum to n, so that a mean over sequences is the mean over all tokens.
     """
 
     x: Tensor
@@ -41,18 +41,18 @@ class Sequences(NamedTuple):
 
     @property
     def learnt(self) -> int:
-        """The number of tokens that are learnt."""
+        """The number of tokens that count in the loss."""
         return int((self.y > 0).sum())
 
 
 class Packed(NamedTuple):
-    """Sequences in which something is learnt, in little memory.
+    """Packed sequences in a compact form; each has at least one token that counts in the loss.
 
     Args:
         x: (n, length + 1), the tokens, as int16 or int32.
-        learnt: (n, length), bool, whether the prediction of the next token is learnt.
-        owners: (n,), the number of each sequence's owner.
-        origins: (n, k), of the documents of which something is learnt in each sequence; None outside a site.
+        learnt: (n, length), bool, the loss mask of the next-token predictions.
+        owners: (n,), the index of each sequence's owner.
+        origins: (n, k), the origins of the documents that contribute to each sequence's loss; None outside a site.
     """
 
     x: Tensor
@@ -62,13 +62,13 @@ class Packed(NamedTuple):
 
 
 def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alone: bool = False) -> Packed:
-    """Pack documents of a corpus into sequences, none of which has those of two owners.
+    """Pack documents of a corpus into fixed-length sequences, never mixing two owners in one sequence.
 
     Args:
-        documents: of at least one token each.
-        end: the token that fills up sequences.
-        size: number of different tokens.
-        alone: whether each document has one sequence, which holds its beginning.
+        documents: the documents to pack, each with at least one token.
+        end: the padding token.
+        size: the vocabulary size.
+        alone: whether each document gets its own single sequence, truncated to its beginning.
     """
     _, first, owners = np.unique(documents.owners, return_index=True, return_inverse=True)
     # The last token of a part is the first one of the next, so that each is predicted once.
@@ -85,13 +85,15 @@ def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alo
 
 
 def _count_up(counts: np.ndarray) -> np.ndarray:
-    """Return the numbers from 0 to below each count, one after the other."""
+    """Return the concatenation of `arange(count)` for each of the counts."""
     numbers: np.ndarray = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
     return numbers
 
 
 def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the sequence and the first column of each part; they are sorted by owner, and the longest first."""
+    """Place parts by best-fit bin packing, and return each one's sequence index and first column. The parts must be
+    sorted by owner, and then by decreasing length.
+    """
     rows, columns, count, last = array("q"), array("q"), 0, None
     spaces, by_space = list[int](), dict[int, list[int]]()
     for size, owner in zip(map(int, parts.sizes), map(int, parts.owners), strict=True):
@@ -117,7 +119,7 @@ def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
 def _fill(
     corpus: Corpus, parts: Spans, rows: np.ndarray, columns: np.ndarray, length: int, padding: np.ndarray
 ) -> Packed:
-    """Return the sequences that hold parts of documents at given places."""
+    """Copy the document parts to their assigned rows and columns, and drop sequences that have no loss tokens."""
     count = int(rows.max(initial=-1)) + 1
     x, learnt = np.full((count, length + 1), padding), np.zeros((count, length), dtype=bool)
     is_learnt = np.zeros(len(rows), dtype=bool)
@@ -142,25 +144,27 @@ def _fill(
 
 
 def _slice_evenly(count: int, width: int) -> Iterator[slice]:
+    """Yield slices over `count` rows of `width` tokens, each covering about `AT_ONCE` tokens."""
     step = max(1, AT_ONCE // width)
     return (slice(start, start + step) for start in range(0, count, step))
 
 
 def packed(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
-    """Pack documents into sequences; see `pack`.
+    """Pack documents, given as lists of pieces, into sequences with loss weights; see `pack`.
 
     Returns:
-        The sequences in which something is learnt.
+        The sequences that have at least one token that counts in the loss.
     """
     return _pack_pieces(documents, length, end, alone=False)
 
 
 def beginnings(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
-    """Return the first tokens of each document in a sequence of its own, up to `length` that are predicted."""
+    """Put each document into its own sequence, truncated to `length` predicted tokens."""
     return _pack_pieces(documents, length, end, alone=True)
 
 
 def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, alone: bool) -> Sequences:
+    """Pack documents given as lists of pieces, and normalize the loss weights; see `pack` for `alone`."""
     corpus = Corpus(1 << 31)
     for tokens, learnt in map(join_pieces, documents):
         corpus.add([tokens], learnt, Document("", 0))
@@ -169,10 +173,11 @@ def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, al
 
 
 def opened(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the tokens (n, length) of sequences, each one's position in its document, and which others it sees.
+    """Return the token ids (n, length), the position ids within each document, and the attention mask of packed
+    sequences.
 
     Returns:
-        The last is (n, length, length), true where the token of a row sees that of a column.
+        The mask is (n, length, length), true where the token of a row attends to that of a column.
     """
     begins, every = x < 0, torch.arange(x.shape[-1], device=x.device)
     first = torch.where(begins, every, 0).cummax(dim=-1).values

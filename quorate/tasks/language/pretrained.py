@@ -58,15 +58,15 @@ _QUANTIZED = (
 
 
 class Lora(BaseModel):
-    """Adapters: the change of a layer's weights is B A, of which A and B are trained, and the weights are not.
+    """LoRA adapters: a layer's weights stay frozen, and a low-rank update B A is trained instead.
 
     Args:
         r: the rank: rows of A, and columns of B.
         alpha: the change is multiplied by alpha / r.
-        dropout: the share of an adapter's inputs that are set to 0 in training.
+        dropout: the fraction of an adapter's inputs that are set to 0 in training.
         a: "trained"; or "frozen": all workers keep the same random A. Then the mean of their adapters is exactly the
             mean of their changes, which is not so if both factors are trained; and less is sent.
-        targets: names of the layers that get one, such as "q_proj"; (): those that `peft` chooses for the model.
+        targets: names of the layers that get an adapter, such as "q_proj"; (): those that `peft` chooses for the model.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -82,9 +82,9 @@ class PretrainedModel(LanguageModel):
     """A causal model of `transformers`.
 
     Args:
-        name: on a model hub, or a folder.
-        length: tokens of a sequence, which it has to see at once.
-        held: what is needed of it; None: all.
+        name: the model's name on a model hub, or its folder.
+        length: the sequence length in tokens, which must fit the model's context.
+        held: the parts of the model to load on this machine; None: all.
         quantize: the format of the frozen linear layers, if it has adapters.
 
     Raises:
@@ -108,7 +108,7 @@ class PretrainedModel(LanguageModel):
         context = _find_context(model)
         if length > context:
             raise RecipeError(
-                f"`{name}` sees {context} tokens at once, but `length` is {length}", f"length = {context}"
+                f"`{name}` has a context of {context} tokens, but `length` is {length}", f"length = {context}"
             )
         own, generation_config = tokenizer(name), getattr(model, "generation_config", None)
         super().__init__(Pretrained(own, generation_config, config), context)
@@ -127,7 +127,7 @@ class PretrainedModel(LanguageModel):
 
     @cached_property
     def _path(self) -> TrainingPath:
-        """How the model is called on packed documents, measured when it is first needed."""
+        """The way to call the model on packed documents, determined by a test when it is first needed."""
         if next(self.model.parameters()).is_meta:  # after `find_units`, the path is known
             raise RecipeError(
                 f"`{self._name}` is a language model of `transformers`, which this program can't cut into layers",
@@ -139,7 +139,7 @@ class PretrainedModel(LanguageModel):
         return path
 
     def assume_packing(self) -> None:
-        """Take the usual path unless another is known: a copy without weights can't measure it."""
+        """Assume that mask-based packing works unless a path is already known; a copy without weights can't test it."""
         vars(self).setdefault("_path", TrainingPath("mask"))
 
     def find_units(self) -> PretrainedUnits:
@@ -174,6 +174,7 @@ class PretrainedModel(LanguageModel):
         return torch.unflatten(torch.cat(alone), 0, tokens.shape)
 
     def _has_auxiliary_loss(self) -> bool:
+        """Return whether the model adds an auxiliary loss, such as a mixture of experts' router loss."""
         if not self._can_measure:
             return bool(getattr(self.model.config.get_text_config(), "output_router_logits", False))
         return self._path.auxiliary
@@ -191,7 +192,7 @@ class PretrainedModel(LanguageModel):
 
     @cached_property
     def _generation_path(self) -> GenerationPath:
-        """How further tokens are computed, measured when it is first needed."""
+        """The way to compute new tokens in generation, determined by a test when it is first needed."""
         if self._held is not None:
             return GenerationPath("blocks")
         return measure(self.model, partial(choose_generation_path, self.model))
@@ -202,9 +203,10 @@ class PretrainedModel(LanguageModel):
 
     @cached_property
     def _is_divisible(self) -> bool:
+        """Whether the model's blocks can run on separate machines during generation."""
         if self._held is None:
             return measure(self.model, partial(is_divisible, self.model))
-        # The machine that has the ends measures for all. It has not all weights, so it takes random ones.
+        # The machine with the embedding and head tests for all. It lacks some weights, so it uses random ones.
         return not self._held.ends or measure(self.model, lambda: is_divisible(make_stand_in(self.model)))
 
     @property
@@ -244,7 +246,9 @@ class PretrainedModel(LanguageModel):
 
     @property
     def export_note(self) -> str | None:
-        """A sentence that says that `save_pretrained` rounds the weights, or how to load them; None if all is plain."""
+        """A note that `save_pretrained` rounds the weights, or on how to load them; None if there is nothing to
+        note.
+        """
         if self._is_quantized:
             return _QUANTIZED
         dtypes = () if self._has_adapters or self._checkpoint is None else self._checkpoint.dtypes.values()
@@ -255,7 +259,7 @@ class PretrainedModel(LanguageModel):
 
     @contextmanager
     def _with_all_ends(self) -> Iterator[None]:
-        """Let `generation_config` name all end tokens for a while, so that `transformers` stops where we do."""
+        """Temporarily list all our end tokens in `generation_config`, so that `transformers` stops where we do."""
         config = self.generation_config or SimpleNamespace(eos_token_id=None)
         before = config.eos_token_id
         named = [before] if isinstance(before, int) else list(before or ())
@@ -269,7 +273,7 @@ class PretrainedModel(LanguageModel):
 
 @contextmanager
 def _cast(model: Any, dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
-    """Give parameters and buffers other dtypes for a while; tied ones stay tied."""
+    """Temporarily cast parameters and buffers to the given dtypes; tied weights stay tied."""
     tensors = [(each, each.data, dtypes[name]) for name, each in model.state_dict(keep_vars=True).items()]
     for each, _, dtype in tensors:
         each.data = each.data.to(dtype)
@@ -281,7 +285,7 @@ def _cast(model: Any, dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
 
 
 def _find_context(model: Any) -> int:
-    """Return the number of tokens that a model sees at once."""
+    """Return the model's context length, in tokens."""
     config = model.config.get_text_config()
     limits = (
         getattr(config, name, None) for name in ("max_position_embeddings", "max_seq_len", "max_target_positions")
@@ -294,17 +298,17 @@ def _find_context(model: Any) -> int:
 
 
 def _refuse_adapters(name: str, checkpoint: Checkpoint) -> None:
-    """Refuse to train a model whose files hold adapters: they are frozen, and new ones would replace them."""
+    """Raise if the model's files already hold adapters: they would be frozen, and new ones would replace them."""
     if checkpoint.adapted:
         raise RecipeError(
-            f"`{name}` holds adapters for `{checkpoint.adapted}`, and a training would not begin with them",
-            'to go on with those of a run, name its base model as `model`, and write weights = "RUN" in [task];'
-            " or merge them by `merge_and_unload()` of peft, and save that model to a new folder",
+            f"`{name}` holds adapters for `{checkpoint.adapted}`, and training would not start from them",
+            'to continue with the adapters of a run, name its base model as `model`, and write weights = "RUN" in'
+            " [task]; or merge them by `merge_and_unload()` of peft, and save that model to a new folder",
         )
 
 
 def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool) -> None:
-    """Warn if the model that is trained is not the one in its files.
+    """Warn if the loaded model differs from its checkpoint: weights are missing, or an encoder was dropped.
 
     Raises:
         RecipeError: if weights are missing that would stay random, or the files hold adapters.
@@ -318,11 +322,11 @@ def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool) -> Non
         problem = f"`{name}` lacks {count} weights of a causal model, such as `{first}`"
         if has_adapters:
             raise RecipeError(f"{problem}, which would stay random", "leave out [task.lora], so that they are trained")
-        warnings.warn(QuorateWarning(f"{problem}, which begin at random"), stacklevel=2)
+        warnings.warn(QuorateWarning(f"{problem}, which are initialized randomly"), stacklevel=2)
 
 
 def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:
-    """Return a model whose adapters alone are trained.
+    """Wrap a model with LoRA adapters, which are then its only trainable parameters.
 
     Raises:
         RecipeError: if `peft` is not installed, or the model has no layers of these names.

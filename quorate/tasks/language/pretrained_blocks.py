@@ -1,7 +1,7 @@
-"""The blocks of a model of `transformers`, of which a machine may compute some.
+"""Runs a range of the blocks of a model of `transformers`, so that machines can share the model.
 
-The model's own code runs, so that all that surrounds the blocks stays as it is: embedding, positions, norm and output
-layer. Only the list of its blocks is replaced by one that begins and ends anywhere.
+The model's own code runs, so that everything around the blocks stays as it is: embedding, positions, norm and output
+layer. Only its list of blocks is replaced, by one that can start and stop at any block.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _ATTENTION = "quorate"  # the name of our attention in `transformers`
 
 
 class _Left(Exception):
-    """The hidden states after the last block that is wanted."""
+    """Raised to leave the forward pass early; carries the hidden states after the last requested block."""
 
     def __init__(self, hidden: Tensor) -> None:
         super().__init__()
@@ -29,12 +29,12 @@ class _Left(Exception):
 
 
 class _Step(NamedTuple):
-    """Which blocks are computed.
+    """The range of blocks to run in the current call.
 
     Args:
-        begin: the first one.
-        end: the one after the last; None: all, and the output layer.
-        given: what the first one takes; None: the embedding's output.
+        begin: index of the first block.
+        end: index after the last block; None: all blocks, and the output layer.
+        given: the first block's input hidden states; None: the embedding's output.
     """
 
     begin: int = 0
@@ -43,10 +43,10 @@ class _Step(NamedTuple):
 
 
 class _Block(nn.Module):
-    """A block that is passed over if it is not wanted.
+    """Wraps a block so that it is skipped before the requested range, and exits the forward pass at the range's end.
 
     Args:
-        block: the block itself.
+        block: the wrapped block.
     """
 
     def __init__(self, block: nn.Module, number: int, blocks: PretrainedBlocks) -> None:
@@ -71,7 +71,7 @@ class _Block(nn.Module):
 
 
 class _Keys:
-    """Takes the place of the cache of `transformers`: passes new keys and values on to our attention."""
+    """A stand-in for the key-value cache of `transformers` that passes new keys and values on to our attention."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
         self.parts = parts
@@ -81,22 +81,24 @@ class _Keys:
 
 
 def _attention(module: nn.Module, query: Tensor, keys: Any, values: Tensor, mask: Any, **options: Any) -> Any:
-    """Compute attention as `transformers` wants it: (1, heads, rows, width) -> (1, rows, heads, width)."""
+    """Our attention function for `transformers`, using per-text caches: (1, heads, rows, width) -> (1, rows, heads,
+    width).
+    """
     if unknown := [name for name in ("softcap", "s_aux", "position_bias") if options.get(name) is not None]:
-        raise RunError(f"the model's attention needs `{unknown[0]}`, which is not known here")
+        raise RunError(f"the model's attention needs `{unknown[0]}`, which is not supported")
     if mask is not None:
-        raise RunError("the model's attention has a mask of its own, which is not known here")
+        raise RunError("the model's attention has a mask of its own, which is not supported")
     parts, block, new = keys
     scale, window = options.get("scaling"), options.get("sliding_window")
     return attention(parts, block, query[0], new[0], values[0], scale, window).transpose(0, 1)[None], None
 
 
 class PretrainedBlocks:
-    """Computes some blocks of a causal model of `transformers`.
+    """Runs a range of the blocks of a causal model of `transformers`.
 
     Args:
-        model: the model, maybe with adapters.
-        cache: the name of its argument for keys and values.
+        model: the model, which may have adapters.
+        cache: the name of the model's argument for its key-value cache.
 
     Raises:
         RecipeError: if its blocks are not known.
@@ -117,7 +119,7 @@ class PretrainedBlocks:
         transformers.AttentionInterface.register(_ATTENTION, _attention)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
-        """See `LanguageModel.compute`."""
+        """Run the blocks from `begin` to `end` on the new tokens of several texts; see `LanguageModel.compute`."""
         if self._switch is None or len({each.start + each.tokens > self._switch for each in parts}) == 1:
             return self._compute(x, parts, begin, end)
         # The model would encode the positions of all texts as those of the longest.
@@ -126,7 +128,7 @@ class PretrainedBlocks:
 
     @contextmanager
     def without_ends(self) -> Iterator[None]:
-        """Take the embedding and the output layer away for a while, as a machine lacks them that has blocks only."""
+        """Temporarily remove the embedding and the output layer, to mimic a machine that holds only blocks."""
         ends = self._model.get_input_embeddings(), self._model.get_output_embeddings()
         places = [
             (each, *child) for each in self._model.modules() for child in each.named_children() if child[1] in ends
@@ -140,6 +142,7 @@ class PretrainedBlocks:
                 setattr(parent, name, layer)
 
     def _compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
+        """Call the model once with our attention and block list swapped in; return hidden states or logits."""
         given = None if x.dtype == torch.int64 else x[None]
         inputs = {"input_ids": x[None]} if given is None else {"inputs_embeds": given}
         options = {"position_ids": positions(parts)[None].to(x.device), self._cache: _Keys(parts), "use_cache": True}
@@ -157,7 +160,7 @@ class PretrainedBlocks:
 
 
 def find_rope_switch(config: Any) -> int | None:
-    """Return the length above which a model with LongRoPE encodes all positions of a text in another way."""
+    """Return the text length above which LongRoPE switches its scaling for all positions; None without LongRoPE."""
     rope = getattr(config, "rope_parameters", None) or {}
     for each in (rope, *rope.values()):  # some models have parameters for each kind of layer
         if isinstance(each, dict) and each.get("rope_type") == "longrope":
@@ -166,15 +169,15 @@ def find_rope_switch(config: Any) -> int | None:
 
 
 def _require_known_attention(model: Any) -> None:
-    """Refuse models whose attention is not that of `rows.attention`."""
+    """Raise `RecipeError` if the model uses a kind of attention that `rows.attention` does not implement."""
     config = model.config.get_text_config()
     kinds = set(getattr(config, "layer_types", None) or ()) - {"full_attention", "sliding_attention"}
     if kinds or getattr(config, "attn_logit_softcapping", None) or not model._supports_attention_backend:
-        raise RecipeError(f"the attention of `{type(model).__name__}` is not known here, so it can't be divided")
+        raise RecipeError(f"the attention of `{type(model).__name__}` is not supported, so it can't be divided")
 
 
 def find_blocks(model: Any) -> tuple[nn.Module, str]:
-    """Return the module that holds the list of blocks, and its name there.
+    """Return the parent module of the model's list of transformer blocks, and the list's attribute name.
 
     Raises:
         RecipeError: if the model does not say which they are.
@@ -188,13 +191,13 @@ def find_blocks(model: Any) -> tuple[nn.Module, str]:
 
 
 class Checkpoint(NamedTuple):
-    """What the files of a model hold.
+    """Facts about a pretrained model's checkpoint files.
 
     Args:
-        dtypes: of its parameters and buffers, by name.
-        missing: the names of the weights that they lack, which are random.
+        dtypes: the stored dtype of each parameter and buffer, by name.
+        missing: names of the weights that the files lack, which are initialized randomly.
         has_encoder: whether the model is the decoder of an encoder-decoder.
-        adapted: the name of the base model, if they hold adapters of `peft` for it; else "".
+        adapted: the name of the base model, if the files hold `peft` adapters for it; else "".
     """
 
     dtypes: dict[str, torch.dtype]
@@ -204,7 +207,7 @@ class Checkpoint(NamedTuple):
 
 
 def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
-    """Return a causal model in the dtype of its checkpoint, and what its files hold."""
+    """Load a whole causal model in its checkpoint's dtype, and return it with facts about the checkpoint."""
     if is_without_weights():
         return build_from_config(transformers, "AutoModelForCausalLM", name), Checkpoint({}, [], False, "")
     model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
@@ -218,11 +221,11 @@ def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
 
 
 def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = False) -> Any:
-    """Return a causal model in float32.
+    """Load a pretrained causal model, or only some of its layers, by default in float32.
 
     Args:
-        name: on a model hub, or a folder.
-        held: what is needed of it: the rest is never read. None: all.
+        name: the model's name on a model hub, or its folder.
+        held: the parts of the model to load; the rest is never read. None: all.
         as_stored: whether it keeps the dtype of its checkpoint instead.
     """
     if held is None:
@@ -233,6 +236,7 @@ def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = F
         whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
 
     def built(model: Any, config: Any, *others: Any, **options: Any) -> None:
+        """Initialize the model, then replace the layers that this machine does not hold by `_Absent` placeholders."""
         whole.__init__(model, config, *others, **options)
         _require_known_attention(model)
         parent, name = find_blocks(model)
@@ -265,7 +269,7 @@ def list_absent(model: nn.Module) -> list[str]:
 
 
 class _Absent(nn.Module):
-    """A layer that another machine has."""
+    """A placeholder for a layer that another machine holds."""
 
     def forward(self, *_: Any, **__: Any) -> Any:
         raise RunError("this part of the model is on another machine")

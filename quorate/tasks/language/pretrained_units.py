@@ -36,11 +36,11 @@ _ROUNDING = 1e-5  # of the surprise at a token
 
 
 class Indivisible(Exception):
-    """The reason why a model has no units."""
+    """Raised if a model can't be split into units; the message gives the reason."""
 
 
 class _Reached(Exception):
-    """Ends the forward pass at a block, with the arguments of its call."""
+    """Raised to stop the forward pass at a block; carries the arguments of the block's call."""
 
     def __init__(self, hidden: Tensor, others: Any) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class PretrainedUnits:
     """The units of a `PretrainedModel`; see `quorate.tasks.units.FoundUnits`.
 
     Args:
-        whole: The model with its weights, of which none is kept.
+        whole: The complete model; no reference to its weights is kept.
         packing: How the model is called on packed documents.
         x: (n, length + 1), packed sequences on which the order of its layers is observed.
 
@@ -93,13 +93,15 @@ class PretrainedUnits:
         return list(self._layers)
 
     def unit(self, model: nn.Module, name: str) -> nn.Module:
-        """Return a unit, which shares the layers of the whole model or of a `part`."""
+        """Return the named unit as a module that shares its layers with `model`, the whole model or a `part`."""
         layers = {path: model.get_submodule(self._prefix + path) for path in self._layers[name]}
         held = named({self._prefix + path: each for path, each in layers.items()})
         return _Unit(held, partial(self._apply, name, layers))
 
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
-        """Return the layers of some units. A trained parameter that two of them share becomes two with one memory."""
+        """Return the layers of the named units; a trainable parameter tied across units becomes two that share
+        storage.
+        """
         layers, owners = dict[str, nn.Module](), dict[int, str]()
         for name in names:
             for path in self._layers[name]:
@@ -113,10 +115,10 @@ class PretrainedUnits:
         return part
 
     def require_shapes(self, whole: nn.Module, x: Tensor) -> None:
-        """Apply the units on the device "meta", as the planning of a run does.
+        """Check that every unit can run on the "meta" device, which the planning of a run needs.
 
         Raises:
-            Indivisible: If one needs the values of its input.
+            Indivisible: If a unit's shapes depend on the values of its input.
         """
         found: Any = (x.to("meta"),)
         try:
@@ -130,7 +132,9 @@ class PretrainedUnits:
             ) from error
 
     def _apply(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Any:
-        """Apply a unit to the sequences, or to the hidden states and the sequences."""
+        """Run a unit on (sequences,) or (hidden states, sequences); return the next unit's inputs, or the head's
+        losses.
+        """
         x = inputs[-1]
         if x.is_meta:
             found = self._compute_shape(name, layers, inputs)
@@ -152,12 +156,17 @@ class PretrainedUnits:
         return found if rows == len(found) else found.new_empty(rows, *found.shape[1:])
 
     def _compute(self, name: str, layers: Mapping[str, nn.Module], hidden: Tensor, x: Tensor) -> Tensor:
-        """Return the hidden states after a unit; after the head, the surprise (n, length)."""
+        """Run a unit's real layers inside the skeleton; return hidden states or, for the head, token losses (n,
+        length).
+        """
         if x.device not in self._skeletons:
             self._skeletons[x.device] = _make_skeleton(next(iter(self._skeletons.values())), x.device)
         skeleton = self._skeletons[x.device]
 
         def call(block: str, forward: Callable[..., Any], real: Mapping[str, nn.Module]) -> Tensor:
+            """Call the skeleton with the `real` layers inserted, and the named block's forward replaced by
+            `forward`.
+            """
             gate = copy.copy(skeleton.get_submodule(block))
             vars(gate)["forward"] = forward
             return self._call(_replace_layers(skeleton, {**real, block: gate}), x)
@@ -177,12 +186,13 @@ class PretrainedUnits:
         return found
 
     def _call(self, model: nn.Module, x: Tensor) -> Tensor:
+        """Return a model's logits for packed sequences (n, length + 1)."""
         tokens, positions, sees = opened(x)
         return call_packed(model, self._packing, tokens[..., :-1], positions[..., :-1], sees[..., :-1, :-1])
 
 
 class _Unit(nn.Module):
-    """A function of some layers, which it holds under their names in the whole model."""
+    """A module that wraps a function of some layers, and registers them under their names in the whole model."""
 
     def __init__(self, layers: nn.Module, function: Callable[[Sequence[Tensor]], Any]) -> None:
         super().__init__()
@@ -195,10 +205,10 @@ class _Unit(nn.Module):
 
 
 def measure_units(whole: Any, packing: Packing, length: int) -> PretrainedUnits:
-    """Return the units of a `PretrainedModel`, if one after the other they give its output on synthetic tokens.
+    """Split a `PretrainedModel` into units, and verify on synthetic tokens that they reproduce its output.
 
     Raises:
-        Indivisible: If they don't.
+        Indivisible: If the units don't reproduce the model's output.
     """
     x = torch.stack([mark_documents(each) for each in synthetic_tokens(whole.model, 2, min(length, _MEASURED) + 1)])
     try:
@@ -217,7 +227,7 @@ def measure_units(whole: Any, packing: Packing, length: int) -> PretrainedUnits:
 
 
 def _list_ends(module: nn.Module, blocks: nn.Module, prefix: str = "") -> Iterator[str]:
-    """Yield the names of the outermost layers besides the blocks that have weights."""
+    """Yield the names of the outermost layers with weights outside the blocks, such as embedding and head."""
     if direct := [name for name in module.state_dict() if "." not in name]:
         raise Indivisible(f"its weight `{prefix}{direct[0]}` belongs to no layer")
     for name, child in module.named_children():
@@ -228,7 +238,7 @@ def _list_ends(module: nn.Module, blocks: nn.Module, prefix: str = "") -> Iterat
 
 
 def _observe_calls(model: nn.Module, names: Sequence[str], call: Callable[[], Any]) -> list[tuple[str, Any]]:
-    """Return the name and the output of each call of some layers, in their order."""
+    """Run `call`, and return (name, output) for each call of the named layers, in order."""
     calls = list[tuple[str, Any]]()
 
     def record(name: str, _module: nn.Module, _inputs: Any, output: Any) -> None:
@@ -260,10 +270,11 @@ def _replace_layers(module: nn.Module, layers: Mapping[str, nn.Module]) -> nn.Mo
 
 
 def _skip(outputs: int | None, result: Tensor | None, hidden: Tensor, *_: Any, **__: Any) -> Any:
-    """Return a result, or else the input, in the form of a block's output: a tensor, or a tuple of so many values."""
+    """Replace a block's forward: return `result`, or else the input, as a tensor or as a tuple of length `outputs`."""
     found = hidden if result is None else result
     return found if outputs is None else (found, *[None] * (outputs - 1))
 
 
 def _stop(hidden: Tensor, *args: Any, **kwargs: Any) -> None:
+    """Replace a block's forward: raise `_Reached` with the arguments of the call."""
     raise _Reached(hidden, (args, kwargs))

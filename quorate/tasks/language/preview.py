@@ -1,4 +1,4 @@
-"""Shows which tokens of some files a language model learns."""
+"""Previews which tokens of a data file count in a language model's loss."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.tasks.language.tokens import Tokens, split_pieces
 
 
 class Run(NamedTuple):
-    """Neighbouring tokens that are all learnt, or all not, with their text."""
+    """A stretch of consecutive tokens with the same loss mask value, and their text."""
 
     learnt: bool
     tokens: list[int]
@@ -24,12 +24,12 @@ class Run(NamedTuple):
 
 
 class Example(NamedTuple):
-    """A document.
+    """One document of a preview.
 
     Args:
-        where: its file and its place in it.
-        tokens: number of all its tokens.
-        runs: its tokens, as far as they fit into one sequence.
+        where: the file and the location within it.
+        tokens: the document's total number of tokens.
+        runs: the document's stretches of tokens, as far as they fit into one sequence.
     """
 
     where: str
@@ -38,7 +38,7 @@ class Example(NamedTuple):
 
 
 class Preview(NamedTuple):
-    """The numbers of all documents, of their tokens and of those that are learnt, and the first documents."""
+    """A file's counts of documents, tokens and tokens in the loss, with notes and the first documents as examples."""
 
     documents: int
     tokens: int
@@ -69,7 +69,9 @@ def preview_file(file: Path, selection: Selection, separator: str, tokens: Token
 
 
 def _spell_runs(document: Tokenized, tokens: Tokens) -> Iterator[Run]:
-    """Yield the runs of a document. Each is decoded after those before it, as a blank or a character may span both."""
+    """Yield a document's masked and unmasked stretches with their text. Each is decoded together with its predecessors,
+    since a space or a character may span two stretches.
+    """
     whole, count, done = tokens.spell(document.tokens.tolist()), 0, 0
     for piece in split_pieces(document):
         count += len(piece.tokens)

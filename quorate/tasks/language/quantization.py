@@ -37,10 +37,10 @@ _buffers = threading.local()
 
 @dataclass(frozen=True)
 class NormalFloat4:
-    """Numbers in the 4-bit NormalFloat format; see `quorate.tasks.models.frozen_weights.Encoded`.
+    """Values quantised to the 4-bit NormalFloat format; see `quorate.tasks.models.frozen_weights.Encoded`.
 
     Args:
-        tensor: (n / 2,), uint8, with two numbers in each byte; n is a multiple of the block size.
+        tensor: (n / 2,), uint8, with two values in each byte; n is a multiple of the block size.
         scales: (n / block size,), the largest absolute value of each block.
     """
 
@@ -49,7 +49,7 @@ class NormalFloat4:
 
     @classmethod
     def encode(cls, values: Tensor) -> NormalFloat4:
-        """Quantise numbers (n,). The last block is filled up with zeros."""
+        """Quantise values (n,) to NF4, padding the last block with zeros."""
         blocks = -(-len(values) // _BLOCK)
         made = cls(
             values.new_empty(blocks * _BLOCK // 2, dtype=torch.uint8), values.new_empty(blocks, dtype=torch.float32)
@@ -69,6 +69,7 @@ class NormalFloat4:
         return self.tensor.nbytes + self.scales.nbytes
 
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
+        """Dequantise the elements from `begin` to `end` to float32, writing into `out` if it is given."""
         if out is None:
             return self._decode(begin, end)
         whole = 0 if begin % _BLOCK else (end - begin) // _BLOCK * _BLOCK
@@ -79,7 +80,8 @@ class NormalFloat4:
         return out
 
     def _look_up(self, begin: int, out: Tensor) -> None:
-        """Decode whole blocks on the CPU without allocating memory.
+        """Dequantise whole blocks from element `begin` into `out` with a lookup table, on the CPU and without
+        allocating.
 
         The library allocates its result even if it is given `out`, and glibc fails to reuse many of these blocks: the
         heap would grow by more than the size of the quantised model.
@@ -92,6 +94,7 @@ class NormalFloat4:
         out.view(-1, _BLOCK).mul_(self.scales[begin // _BLOCK :][: len(out) // _BLOCK, None])
 
     def _decode(self, begin: int, end: int) -> Tensor:
+        """Dequantise the elements from `begin` to `end` with `bitsandbytes`."""
         library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
         shape = torch.Size([last - first, _BLOCK])
         state = library.QuantState(self.scales[first:last], shape, None, _BLOCK, "nf4", torch.float32)
@@ -104,7 +107,7 @@ class NormalFloat4:
 
 @cache
 def _decode_all_bytes() -> np.ndarray:
-    """Return the library's two float32 numbers for each byte at a scale of 1, packed into an int64 (256,)."""
+    """Return the NF4 lookup table (256,): for each byte, its two unscaled float32 values packed into one int64."""
     every = NormalFloat4(torch.arange(256, dtype=torch.uint8, device="cpu"), torch.ones(512 // _BLOCK, device="cpu"))
     return every.decode(0, 512).numpy().view(np.int64)
 
@@ -116,6 +119,7 @@ def require_library() -> None:
 
 @cache
 def _import_library() -> Any:
+    """Import and return `bitsandbytes.functional`, suppressing its warning about optional kernels."""
     require_library()
     logger = logging.getLogger("bitsandbytes.backends.cpu.ops")  # it asks for a package of kernels that are not used
     level = logger.level
@@ -151,7 +155,7 @@ def quantize_layers(model: Any, name: str) -> None:
 
 
 def _release_pages(tensor: Tensor) -> None:
-    """Give the memory of a tensor that is never read again back to the system.
+    """Return the memory pages of a tensor that will never be read again to the operating system.
 
     `transformers` maps a checkpoint into memory, and the pages that were read count as the process's own for as long as
     any tensor of their file is alive.

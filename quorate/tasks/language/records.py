@@ -28,11 +28,11 @@ _BLANKS = re.compile(r"[ \t\n\r]*")
 
 
 class Record(NamedTuple):
-    """An object of JSON, or a row of a table.
+    """A JSON object, or a row of a table.
 
     Args:
-        place: its place in the file, such as "line 3".
-        origin: the number of its person or row, at a site; see `quorate.tasks.data_gate.people`.
+        place: the record's location in the file, such as "line 3".
+        origin: the id of its person or row, when read at a site; see `quorate.tasks.data_gate.people`.
     """
 
     place: str
@@ -41,7 +41,7 @@ class Record(NamedTuple):
 
 
 def suffix_of(path: Path) -> str:
-    """Return the suffix that tells the format of a file, which may be compressed by gzip."""
+    """Return a file's lower-case suffix, ignoring a trailing `.gz`."""
     return Path(path.name.removesuffix(".gz")).suffix.lower()
 
 
@@ -69,7 +69,7 @@ def read_records(path: Path, notes: list[str]) -> Iterator[Record]:
 
 
 def _read_json(path: Path) -> Iterator[tuple[str, Any]]:
-    """Yield the values of JSON lines, or the elements of one list."""
+    """Yield (location, value) for each line of a JSON Lines file, or for each element of a top-level JSON list."""
     lines = ((number, text) for number, text in read_lines(path, limits.LINE_BYTES) if text.strip())
     if (first := next(lines, None)) is None:
         return
@@ -87,7 +87,7 @@ def _read_json(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _split_list(lines: Iterable[str]) -> Iterator[Any]:
-    """Yield the elements of a list in JSON, one at a time, as all of them take several times the memory of the text."""
+    """Parse a JSON list one element at a time, since the whole list would take several times the text's memory."""
     text, decoder = "\n".join(lines), json.JSONDecoder()
 
     def skip_blanks(place: int) -> int:
@@ -107,6 +107,7 @@ def _split_list(lines: Iterable[str]) -> Iterator[Any]:
 
 
 def _read_nested_table(path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield (location, row as a dict) for each row of a Parquet or Arrow file."""
     with report_failures(path):
         rows = read_nested(path).iter_rows(named=True, buffer_size=_ROWS)
         for number, row in enumerate(rows, start=1):
@@ -114,7 +115,9 @@ def _read_nested_table(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _drop_nulls(value: Any) -> Any:
-    """Return a cell without the nulls by which a table gives each of its objects the keys of all others."""
+    """Recursively remove null-valued keys from a nested cell; a table adds them to give all its objects the same
+    keys.
+    """
     if isinstance(value, dict):
         return {key: _drop_nulls(each) for key, each in value.items() if each is not None}
     if isinstance(value, list) and value and isinstance(value[0], dict | list):
@@ -123,7 +126,7 @@ def _drop_nulls(value: Any) -> Any:
 
 
 def _read_flat_table(path: Path, notes: list[str]) -> Iterator[Record]:
-    """Yield the rows of CSV or of a workbook as they are written: "None" and "007" are answers like any other."""
+    """Yield the rows of a CSV file or workbook as literal text, so that "None" and "007" stay unchanged."""
     with report_failures(path):
         if (gate := get_gate()) is None:
             table = read_cells(path, "", "", (), lambda name: True)

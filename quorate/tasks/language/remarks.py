@@ -1,4 +1,4 @@
-"""Counts what is assumed or left out while documents are read, so that one note speaks for many records."""
+"""Counts what is assumed or left out while documents are read, so that one note can summarize many records."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quorate.core.terminal import escape_line
 
 
 class Remarks:
-    """Sentences with the number of documents to which each applies, and the place of the first.
+    """Collects remarks, each with the number of documents it applies to and the location of the first one.
 
     Attributes:
         notes: the sentences that are not counted.
@@ -19,19 +19,19 @@ class Remarks:
         self._counts, self._places = Counter[str](), dict[str, str]()
 
     def add(self, sentence: str, where: str = "", detail: str = "") -> None:
-        """Count a document.
+        """Count one more document to which a remark applies.
 
         Args:
-            sentence: a text in which `{}` stands for the count.
-            where: the place of the document.
-            detail: what is said of this document if it is the first.
+            sentence: the remark, with `{}` as a placeholder for the count.
+            where: the document's location.
+            detail: further information, shown if this is the first such document.
         """
         self._counts[sentence] += 1
         if sentence not in self._places:
             self._places[sentence] = ": ".join(each for each in (where, detail[:200]) if each)
 
     def list_notes(self) -> list[str]:
-        """Return all sentences."""
+        """Return all notes and remarks as text, with their counts and first locations filled in."""
         found = list(self.notes)
         for sentence, count in self._counts.items():
             place = self._places[sentence]

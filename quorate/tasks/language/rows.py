@@ -1,4 +1,4 @@
-"""Several texts in one step of a language model: all layers take their tokens as rows of one batch, but attention.
+"""Batches several texts in one step of a language model: every layer but attention takes all their tokens as rows.
 
 Each text has its own keys and values, and attention sees one text after the other, so that texts of any length share a
 step. Source: Yu et al., "Orca: a distributed serving system for transformer-based generative models", OSDI 2022,
@@ -19,18 +19,18 @@ _LEAST = 64  # tokens for which there is room at first
 
 
 class Cache:
-    """The keys and values of a text, in some blocks of a model."""
+    """The key-value cache of one text, for some blocks of a model."""
 
     def __init__(self) -> None:
         self._held = dict[int, tuple[Tensor, Tensor, int]]()
         self.past: object = None
-        """What a model keeps of the text that can't be divided into blocks."""
+        """The text's cached state, for a model that can't be divided into blocks."""
 
     def add(self, block: int, keys: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the keys and values (heads, tokens, width) of all tokens in a block.
+        """Append new keys and values to a block's cache, and return those of all tokens so far, (heads, tokens, width).
 
         Args:
-            keys: (heads, n, width), of those that are new.
+            keys: (heads, n, width), the keys of the new tokens.
         """
         held_keys, held_values, seen = self._held.get(block, (keys[:, :0], values[:, :0], 0))
         total = seen + keys.shape[1]
@@ -42,19 +42,20 @@ class Cache:
 
 
 def _with_room(held: Tensor, seen: int, tokens: int) -> Tensor:
+    """Return a larger cache buffer with room for `tokens` tokens, holding the first `seen` entries of the old one."""
     larger = held.new_empty(held.shape[0], max(_LEAST, tokens), held.shape[2])
     larger[:, :seen] = held[:, :seen]
     return larger
 
 
 class Part(NamedTuple):
-    """Consecutive tokens of a text.
+    """A text's consecutive new tokens in one step, with the text's key-value cache.
 
     Args:
-        cache: of the text; None if it has ended: then its rows only take their place, as the last bits of the others
-            depend on the number of rows.
-        start: the position of the first one.
-        tokens: their number.
+        cache: the text's cache; None if the text has ended. Its rows then remain as placeholders, because the other
+            rows' results depend on the number of rows in their last bits.
+        start: position of the first token in the text.
+        tokens: number of tokens.
         outputs: The number of last tokens for which the output layer computes logits.
     """
 
@@ -65,10 +66,10 @@ class Part(NamedTuple):
 
 
 class Held(NamedTuple):
-    """What a machine has of a language model.
+    """The parts of a language model that one machine holds.
 
     Args:
-        blocks: their numbers.
+        blocks: indices of the blocks.
         ends: whether it has the embedding and the output layer, too.
     """
 
@@ -77,12 +78,12 @@ class Held(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """Consecutive tokens of a text that a number stands for.
+    """A text's consecutive new tokens in one step, with the text identified by its id.
 
     Args:
-        text: 0 for one that has ended; see `Part.cache`.
-        start: the position of the first one; 0 begins the text anew.
-        tokens: their number.
+        text: the text's id; 0 for a text that has ended. See `Part.cache`.
+        start: position of the first token; 0 restarts the text.
+        tokens: number of tokens.
     """
 
     text: int
@@ -98,7 +99,7 @@ def positions(parts: Sequence[Part]) -> Tensor:
 
 
 def last_rows(parts: Sequence[Part]) -> Tensor:
-    """Return the numbers of the rows that get logits: the last `outputs` of each part."""
+    """Return the indices of the rows that need logits: the last `outputs` rows of each part."""
     ends = accumulate(each.tokens for each in parts)
     return torch.tensor([row for each, end in zip(parts, ends, strict=True) for row in range(end - each.outputs, end)])
 
@@ -112,12 +113,12 @@ def attention(
     scale: float | None = None,
     window: int | None = None,
 ) -> Tensor:
-    """Return what each token finds in those before it in its text, (heads, rows, width).
+    """Compute causal self-attention for each text, updating its key-value cache; the result is (heads, rows, width).
 
     Args:
         query: (heads, rows, width).
-        keys: of these rows, (heads or a divisor, rows, width); the text's cache has those before.
-        window: how many tokens it sees, itself included; None: all.
+        keys: the keys of the new rows, (heads or a divisor, rows, width); each text's cache holds the earlier ones.
+        window: size of the sliding window, including the token itself; None: no limit.
     """
     if len(parts) == 1 and parts[0].cache is not None:
         return _of_one(*parts[0].cache.add(block, keys, values), query, scale, window)
@@ -132,6 +133,7 @@ def attention(
 
 
 def _of_one(keys: Tensor, values: Tensor, query: Tensor, scale: float | None, window: int | None) -> Tensor:
+    """Compute causal, optionally windowed attention of one text's last queries over all its keys and values."""
     count, total, mask = query.shape[1], keys.shape[1], None
     if window is not None and total > window:
         if count == 1:

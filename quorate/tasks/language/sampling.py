@@ -25,7 +25,7 @@ class Sampling:
         seed: The seed of the random choice; equal seeds give equal texts.
         stop: Texts that end the new text, and are left out.
         top_k: The number of likeliest tokens that are candidates; 0: all.
-        min_p: The lowest probability of a candidate, as a share of the likeliest token's.
+        min_p: The lowest probability of a candidate, as a fraction of the likeliest token's.
         repetition_penalty: The divisor of positive logits, and the factor of negative ones, for tokens that occur in
             the prompt or the new text; None: that of the model's `generation_config`.
         frequency_penalty: The amount that is subtracted from a token's logit for each occurrence in the new text.

@@ -1,4 +1,4 @@
-"""Texts and chats as tokens, which are numbered from 0."""
+"""Tokenizers for texts and chats; token ids start at 0."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
 _BYTE_OF = {chr(each): each for each in _PRINTABLE} | {
     chr(256 + number): each for number, each in enumerate(sorted(set(range(256)) - set(_PRINTABLE)))
 }
-"""The byte that each character stands for in a byte-level vocabulary, such as GPT-2's."""
+"""The byte that each character represents in a byte-level vocabulary, such as GPT-2's."""
 
 
 class Piece(NamedTuple):
-    """A part of a chat.
+    """A stretch of a chat's tokens with one loss mask value.
 
     Args:
-        learnt: it is an answer, which a model learns to give.
+        learnt: whether the tokens count in the loss, as those of an answer do.
     """
 
     tokens: list[int]
@@ -36,10 +36,10 @@ class Piece(NamedTuple):
 
 
 class Tokens(Protocol):
-    """How a model cuts texts into tokens.
+    """The interface of a model's tokenizer.
 
     Args:
-        size: number of different tokens.
+        size: the vocabulary size.
         end: the token that ends documents.
         ends: all tokens that end a generated text; `end` is one of them.
     """
@@ -49,35 +49,37 @@ class Tokens(Protocol):
     ends: frozenset[int]
 
     def encode(self, text: str) -> list[int]:
-        """Return the tokens of a text that is to be continued, with the special ones that begin a document."""
+        """Tokenize a text that is to be continued, including the special tokens that begin a document."""
 
     def encode_long(self, pieces: Iterable[str]) -> Iterator[Sequence[int] | np.ndarray]:
-        """Yield, in parts, what `encode` returns for the text that some pieces make up."""
+        """Tokenize the concatenation of `pieces` as `encode` would, and yield the tokens in chunks."""
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """Return the text of tokens, without those that only mark something; a character cut in two is `\\ufffd`."""
+        """Decode tokens to text without special tokens; an incomplete character becomes U+FFFD."""
 
     def spell(self, tokens: Sequence[int]) -> str:
-        """Return the text of tokens, with the special ones."""
+        """Decode tokens to text, including special tokens."""
 
     def token_bytes(self, token: int) -> bytes:
         """Return the UTF-8 bytes of a token within a text, which may be a part of a character."""
 
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
-        """Return the tokens of a chat, of which the answers are learnt, and sentences for `Remarks.add`.
+        """Tokenize a chat with a loss mask that selects its answers; also return sentences for `Remarks.add`.
 
         Raises:
-            UnsupportedChat: if the model can't learn it.
+            UnsupportedChat: if the model can't be trained on this chat.
         """
 
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
-        """Return a chat as it is learnt; see `encode_chat`."""
+        """Tokenize a chat for training, as stretches of tokens that do or don't count in the loss; see
+        `encode_chat`.
+        """
 
     def question(self, messages: Sequence[Message]) -> list[int]:
-        """Return a chat to which the model has to add an answer."""
+        """Tokenize a chat as a prompt for generation, ending where the model's answer begins."""
 
     def encode_question(self, chat: Chat) -> list[int]:
-        """Return what `question` does, for a chat that may have tools, calls and their results.
+        """Like `question`, but for a chat that may have tools, tool calls and their results.
 
         Raises:
             UnsupportedChat: if the model would not see the calls or their results.
@@ -85,27 +87,27 @@ class Tokens(Protocol):
 
     @property
     def tool_call_parser(self) -> ToolCallParser:
-        """The parser of the model's calls of tools; raises UnsupportedChat if there is none."""
+        """The parser for the model's tool calls; raises `UnsupportedChat` if there is none."""
 
     def save_pretrained(self, folder: str) -> Any:
-        """Write what other programs need to cut texts alike."""
+        """Write the tokenizer's files to a folder, so that other programs can tokenize identically."""
 
 
 def split_pieces(document: Tokenized) -> list[Piece]:
-    """Return the runs of tokens that are learnt, and of those that are not."""
+    """Split a tokenized document into stretches of consecutive tokens with the same loss mask value."""
     pairs = zip(document.tokens.tolist(), document.learnt.tolist(), strict=True)
     return [Piece([token for token, _ in run], learnt) for learnt, run in groupby(pairs, key=lambda each: each[1])]
 
 
 def join_pieces(pieces: Sequence[Piece]) -> Tokenized:
-    """Return the tokens of pieces, one after the other."""
+    """Concatenate pieces into one array of tokens with its loss mask."""
     tokens = np.array([token for piece in pieces for token in piece.tokens], dtype=np.int64)
     learnt = np.array([piece.learnt for piece in pieces], dtype=bool)
     return Tokenized(tokens, learnt.repeat([len(piece.tokens) for piece in pieces]))
 
 
 class Bytes:
-    """The bytes of UTF-8 as tokens, and one more that ends documents and answers: fits all languages."""
+    """A byte-level tokenizer for any language: the 256 UTF-8 bytes, and one token that ends documents and answers."""
 
     size, end, ends = 257, 256, frozenset({256})
 
@@ -126,7 +128,7 @@ class Bytes:
 
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
         if any("tool_calls" in each.extra for each in chat.messages):
-            raise UnsupportedChat("a `gpt` has no way to write calls of tools", "use a pretrained model that has")
+            raise UnsupportedChat("a `gpt` does not support tool calls", "use a pretrained model that supports them")
         remarks = ["a `gpt` leaves out the `tools` of {} chats"] if chat.tools else []
         if any(each.extra.get(key) for each in chat.messages for key in REASONING):
             remarks.append("a `gpt` leaves out reasoning in {} chats")
@@ -149,24 +151,24 @@ class Bytes:
 
     @property
     def tool_call_parser(self) -> ToolCallParser:
-        raise UnsupportedChat("a `gpt` has no chat template with tools", "use a pretrained model that has")
+        raise UnsupportedChat("a `gpt` has no chat template with tools", "use a pretrained model that has one")
 
     def save_pretrained(self, folder: str) -> None:
-        """Write nothing: it has no settings."""
+        """Do nothing, since the byte tokenizer has no files."""
 
 
 PLAIN = (
     "{% for message in messages %}{{ message['role'] + '\n' + message['content'] + eos_token + '\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ 'assistant\n' }}{% endif %}"
 )
-"""The template of models that have none."""
+"""The chat template for models that have none."""
 
 
 class Pretrained:
-    """The tokens of a model of `transformers`, with its template for chats.
+    """The tokenizer of a model of `transformers`, with its chat template.
 
     Args:
-        tokenizer: the model's.
+        tokenizer: the model's tokenizer from `transformers`.
         configs: the model's `generation_config` and `config`, whose `eos_token_id` are among the `ends`.
     """
 
@@ -229,7 +231,7 @@ class Pretrained:
         return text.encode()
 
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
-        """Return the tokens of `apply_chat_template`, of which each answer is learnt with the token that closes it."""
+        """Tokenize a chat as `apply_chat_template` does, with a loss mask on each answer and its closing token."""
         written = self._template.write(chat)
         if written.text != _replace_surrogates(written.text):
             raise UnsupportedChat("they hold half of a character (a lone surrogate)")
@@ -251,7 +253,7 @@ class Pretrained:
         return Tokenized(np.array(tokens, dtype=np.int64), learnt), remarks
 
     def _apply_marks(self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray) -> np.ndarray:
-        """Return the tokens that the template marks, without the answers that are not to be learnt."""
+        """Return the loss mask given by the template's `generation` marks, minus the answers excluded from the loss."""
         found = self._template.apply(chat, written.messages, return_assistant_tokens_mask=True, **_QUIET)
         marked = np.array(found["assistant_masks"], dtype=bool)
         for start, end in np.flatnonzero(np.diff(marked, prepend=False, append=False)).reshape(-1, 2):
@@ -260,7 +262,7 @@ class Pretrained:
         return marked
 
     def _locate(self, text: str, answers: Sequence[Answer]) -> tuple[list[int], list[slice]]:
-        """Return the tokens of a text, and those that have a character of each answer."""
+        """Tokenize a text; return the tokens and, for each answer, the slice of tokens that overlap its characters."""
         if not self._tokenizer.is_fast:
             tokens = self._tokenize(text)["input_ids"]
             parts = [[self._tokenize(text[:place])["input_ids"] for place in each[:2]] for each in answers]
@@ -302,5 +304,5 @@ _QUIET = {"tokenizer_kwargs": {"verbose": False}}
 
 
 def _replace_surrogates(text: str) -> str:
-    """Return a text in which half of a character, which JSON can hold and a tokenizer refuses, is "?"."""
+    """Replace lone surrogates, which JSON allows but tokenizers reject, by "?"."""
     return text if text.isascii() else text.encode("utf-8", "replace").decode()

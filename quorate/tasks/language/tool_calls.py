@@ -1,4 +1,4 @@
-"""Reads the calls of tools in an answer of a model.
+"""Parses the tool calls in a model's answer.
 
 Each family of models writes calls in its own way. A sample call is therefore written with the model's chat template,
 and a parser is used only if it reads that call back: the tokenizer's `response_template`, or else one for JSON objects
@@ -36,7 +36,7 @@ _REASONING = re.compile(r"\A.*</think>", re.DOTALL)
 
 
 class ToolCallParser:
-    """Reads calls as a model's chat template writes them.
+    """Parses tool calls in the format in which a model's chat template writes them.
 
     Attributes:
         end: The special token that closes an answer with calls; "" if there is none.
@@ -70,12 +70,13 @@ class ToolCallParser:
             ):
                 return
         raise UnsupportedChat(
-            "the model's chat template writes calls of tools neither as JSON objects nor by a `response_template`",
+            "the model's chat template writes tool calls neither as JSON objects nor by a `response_template`",
             "give its tokenizer a `response_template`",
         )
 
     def parse(self, prompt: str, answer: str, tools: Tools) -> tuple[str, list[ToolCall]]:
-        """Return the text beside the calls, and the calls; no calls if one is malformed or names an unknown tool.
+        """Split an answer into its remaining text and its tool calls; ("", []) if a call is malformed or names an
+        unknown tool.
 
         Args:
             prompt: The text before the answer, with special tokens.
@@ -93,6 +94,7 @@ class ToolCallParser:
 
 
 def _make_answer(calls: Sequence[ToolCall]) -> Message:
+    """Return an assistant message that makes the given tool calls."""
     listed = [
         {"id": f"call0000{number}", "type": "function", "function": each._asdict()} for number, each in enumerate(calls)
     ]
@@ -100,6 +102,7 @@ def _make_answer(calls: Sequence[ToolCall]) -> Message:
 
 
 def _parse_by_library(tokenizer: Any, end: str, prompt: str, answer: str, tools: Tools) -> tuple[str, list[ToolCall]]:
+    """Parse an answer into text and tool calls with the tokenizer's own `parse_response`."""
     message = tokenizer.parse_response(answer + end, prefix=prompt, tools=list(tools))
     functions = [each["function"] for each in message.get("tool_calls") or ()]
     return message.get("content") or "", [ToolCall(each["name"], each["arguments"]) for each in functions]
@@ -119,7 +122,7 @@ def _find_json_format(sample: str, special: re.Pattern[str]) -> _Parse | None:
 
 @dataclass(frozen=True)
 class _JsonFormat:
-    """Calls as JSON objects.
+    """A parser for tool calls that are written as JSON objects between markers.
 
     Args:
         opening: The marker before a call, or a list of calls; "" if an answer with calls has no other text.

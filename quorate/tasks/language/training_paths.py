@@ -1,4 +1,4 @@
-"""How a model of `transformers` is called on packed documents, decided by a measurement on synthetic tokens.
+"""Chooses how a model of `transformers` is called on packed documents, by testing it on synthetic tokens.
 
 The reference is the plain call of the model on each document alone. Packing is used only if it gives the same logits at
 the full length of a sequence, and if no gradient flows from one document into another.
@@ -28,7 +28,7 @@ Packing = Literal["positions", "mask"]
 
 
 class TrainingPath(NamedTuple):
-    """How a model is called.
+    """How a model is called on packed documents in training.
 
     Args:
         packing: "positions": with `position_ids` that restart, from which `transformers` builds its masks; "mask": with
@@ -43,7 +43,9 @@ class TrainingPath(NamedTuple):
 
 
 class _Selections(TorchFunctionMode):
-    """Records among how many candidates `topk` selects: always as many experts, but more tokens in a longer text."""
+    """Records the sizes of the dimensions from which `topk` selects. A size that grows with the text reveals top-k
+    attention, whereas the number of experts is constant.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,7 +59,7 @@ class _Selections(TorchFunctionMode):
 
 
 def call_packed(model: Any, packing: Packing, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
-    """Return the logits (n, length, vocabulary) of packed sequences; see `quorate.tasks.language.packing.opened`."""
+    """Return the logits (n, length, vocabulary) of packed sequences; see `quorate.tasks.language.packing.unpack`."""
     mask = None
     if packing == "mask":
         mask = sees.unsqueeze(-3)
@@ -68,7 +70,7 @@ def call_packed(model: Any, packing: Packing, tokens: Tensor, positions: Tensor,
 
 
 def choose_path(model: Any, name: str, length: int) -> TrainingPath:
-    """Measure how the model can be trained on sequences of a length.
+    """Test on synthetic tokens whether and how documents can be packed into sequences of `length` for this model.
 
     Raises:
         RecipeError: if the model is not causal, or can't be called on tokens alone.
@@ -107,26 +109,27 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
 
 
 def _try_packing(model: Any, packing: Packing, x: Tensor, expected: Tensor) -> tuple[Tensor | None, str | None]:
-    """Return some logits of packed sequences if they are right; otherwise, the reason."""
+    """Test a packing method; return (sampled logits, None) if it matches `expected`, or else (None, reason)."""
     try:
         if _leaks(model, packing):
             return None, "packed documents would influence each other in this model"
         found = sample_logits(call_packed(model, packing, *opened(x))).flatten(0, 1)
         if not are_close(model, opened(x[:1])[0][0], found, expected):
-            return None, "this model computes other logits for a packed document than for the document alone"
+            return None, "this model computes different logits for a packed document than for the document alone"
     except Exception as error:
         return None, f"this model fails on packed documents ({short(error)})"
     return found, None
 
 
 def _leaks(model: Any, packing: Packing) -> bool:
-    """Return whether a packed document depends on those before it.
+    """Return whether a packed document's logits depend on the documents before it.
 
-    Without a leak, the gradient by their embeddings is exactly 0, so that rounding can't hide a small one.
+    Without a leak, the gradient with respect to their embeddings is exactly 0, so rounding can't hide a small leak.
     """
     x, last, embedded = mark_documents(synthetic_tokens(model, 1, _SHORT)[0])[None], _BEGINS[-1], list[Tensor]()
 
     def track(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+        """Forward hook that makes the embeddings a leaf tensor, so that their gradient can be computed."""
         embedded.append(output.detach().requires_grad_())
         return embedded[-1].clone()
 
@@ -137,7 +140,7 @@ def _leaks(model: Any, packing: Packing) -> bool:
 
 
 def _require_causal(model: Any, name: str) -> None:
-    """Refuse a model whose logits depend on later tokens."""
+    """Raise `RecipeError` if the model's logits depend on later tokens."""
     first, second = synthetic_tokens(model, 2, _SHORT)
     same = _SHORT // 2 + 1
     second[:same] = first[:same]
@@ -170,7 +173,7 @@ def _has_auxiliary_loss(model: Any) -> bool:
 
 
 def mark_documents(tokens: Tensor) -> Tensor:
-    """Return tokens (length,) as a sequence of several packed documents."""
+    """Mark a few fixed positions in tokens (length,) as document starts, to make a packed sequence for tests."""
     begins = [each for each in _BEGINS if each < len(tokens)]
     marked = tokens.clone()
     marked[begins] = -1 - tokens[begins]

@@ -12,12 +12,12 @@ from quorate.core.errors import RecipeError
 
 
 def own_model(name: str, folder: Path, *arguments: Any) -> nn.Module:
-    """Return the module that a user's function makes.
+    """Build a model by calling the user's function or class, and check that it returns an `nn.Module`.
 
     Args:
-        name: `net.py:Net`.
-        folder: where the file is looked for.
-        arguments: of the function.
+        name: the function or class, such as `net.py:Net`.
+        folder: the folder in which the file is looked up.
+        arguments: positional arguments for the function.
 
     Raises:
         RecipeError: if there is no such function, or it makes no module.

@@ -1,4 +1,4 @@
-"""Models with adapters of `peft`: what is stored of them."""
+"""Keeps the frozen base weights of models with `peft` adapters out of their state dicts."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from torch import nn
 
 
 def store_adapters_only(model: nn.Module) -> None:
-    """Leave out of a model's state dict the frozen parameters to which `peft` has added adapters.
+    """Exclude the frozen base parameters of a `peft` model from its state dict.
 
-    Whoever builds the model has them; they can be a thousand times as large as the adapters.
+    They are recreated whenever the model is built, and can be a thousand times as large as the adapters.
     """
     for module in model.modules():
         if adapters := getattr(module, "peft_config", None):
@@ -21,7 +21,7 @@ def store_adapters_only(model: nn.Module) -> None:
 
 
 def leave_out(module: nn.Module, names: set[str]) -> None:
-    """Leave some entries out of a module's state dict, and don't miss them when one is loaded."""
+    """Register hooks that drop the named entries from a module's state dict, and ignore their absence on loading."""
 
     def saved(_: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
         for name in names:

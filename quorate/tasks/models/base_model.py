@@ -45,8 +45,8 @@ def find_base_model(
 
     Args:
         name: `model` of the recipe's [task].
-        folder: the recipe's.
-        expected: what a run has stored; None for a new run.
+        folder: the recipe's folder.
+        expected: the identity stored with an existing run; None for a new run.
         takes_images: whether the model has an image processor, and not a tokenizer.
 
     Raises:
@@ -60,11 +60,14 @@ def find_base_model(
             if type(error) is not RecipeError or os.path.isdir(place) or not isinstance(error.__cause__, OSError):
                 raise
             problem = (
-                f"{error.problem.removesuffix('.')}; it is no folder beside the recipe or in the working directory"
+                f"{error.problem.removesuffix('.')}; it is not a folder next to the recipe or in the working directory"
             )
             raise RecipeError(problem, f"{error.hint}; {VARIABLE}=FOLDER says where it is on this machine") from error
         if expected is not None:
-            _warn(f"this run has no digest of its base model, as runs before version 0.4: `{place}` is used unchecked")
+            _warn(
+                f"this run has no digest of its base model, like all runs before version 0.4: `{place}` is used"
+                " unchecked"
+            )
         elif os.environ.get(VARIABLE):
             _warn(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
         elif place != name and os.path.isdir(name):
@@ -87,7 +90,7 @@ def find_base_model(
 
 
 def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list[ModelName]:
-    """Return where the model may be, the most likely place first.
+    """Return the folders and hub names at which the base model may be found, the most likely first.
 
     Raises:
         RunError: if it was in a folder, which is gone.
@@ -97,7 +100,7 @@ def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list
             return [ModelName(path)]
         if (hub := re.fullmatch(r"([\w.-]+(?:/[\w.-]+)?)@([\w./-]+)", given)) is None:
             raise RunError(
-                f"{VARIABLE} is `{given}`, which is no folder",
+                f"{VARIABLE} is `{given}`, which is not a folder",
                 f"set it to a model's folder or to NAME@REVISION of a model hub, or unset {VARIABLE}",
             )
         return [ModelName.at(hub[1], hub[2])]
@@ -117,12 +120,12 @@ def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list
 
 
 def _pin(place: ModelName, found: BaseIdentity) -> ModelName:
-    """Return a name that keeps loading the same files when the model changes on its hub."""
+    """Return the model's name pinned to its hub revision, so that it keeps loading the same files."""
     return ModelName.at(found.name, found.revision) if found.revision else place
 
 
 def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
-    """Return the identity of the model in a folder or on a hub."""
+    """Return the name, revision, and digests of weights and preprocessor of the model in a folder or on a hub."""
     with loading(place) as transformers:
         name, revision = str(place), ""
         if os.path.isdir(place):
@@ -141,7 +144,7 @@ def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
 
 
 def _find_file(transformers: Any, place: str, *names: str) -> Path | None:
-    """Return the first of some files that a model has; it is downloaded if it is not in the hub's cache."""
+    """Return the path of the first of the named files that a model has, downloading it if needed; or None."""
     revision = options_of(place).get("revision")
     for name in names:
         path = transformers.utils.cached_file(
@@ -173,6 +176,7 @@ def _digest_weights(transformers: Any, place: str, seen: set[str]) -> str:
 
 
 def _digest_tokenizer(place: str) -> str:
+    """Return a digest of a model's vocabulary, special tokens, chat template and tokenization of a probe text."""
     tokens = tokenizer(place)
     special = [tokens.bos_token_id, tokens.eos_token_id, tokens.pad_token_id]
     try:
@@ -189,10 +193,10 @@ def _digest_processor(place: str) -> str:
 
 
 def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> None:
-    """Refuse another model than the expected one.
+    """Raise if the model found has different weights or a different preprocessor than the run's base model.
 
     Raises:
-        RunError: with what differs.
+        RunError: if they differ; the message says how.
     """
     was = f"`{expected.name}`" + (f" at revision {expected.revision}" if expected.revision else "")
     if found.weights != expected.weights:
@@ -210,5 +214,6 @@ def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> No
 
 
 def _warn(text: str) -> None:
+    """Issue a `QuorateWarning`, unless the model is being loaded without weights."""
     if not is_without_weights():  # it is said when the weights are identified
         warnings.warn(QuorateWarning(text), stacklevel=3)

@@ -28,7 +28,8 @@ def digest_files(paths: Iterable[Path], model_type: str = "") -> str:
     floating-point type. Only one tensor is mapped into memory at a time.
 
     Args:
-        model_type: of the model's configuration, such as "bert"; checkpoints may have it as a prefix of names.
+        model_type: the type in the model's configuration, such as "bert"; checkpoints may use it as a prefix of tensor
+            names.
     """
     found = dict[str, str]()
     for path in paths:
@@ -82,5 +83,5 @@ def digest_tensor(tensor: Tensor) -> str:
 
 
 def digest_value(value: Any) -> str:
-    """Return the SHA-256 of a value that JSON can hold."""
+    """Return the SHA-256 of a JSON-serializable value."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()

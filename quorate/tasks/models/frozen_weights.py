@@ -34,7 +34,7 @@ _buffers = threading.local()
 
 
 class Encoded(Protocol):
-    """The numbers of a weight in a compact form, which is never written to."""
+    """A weight's values in a compact, read-only form."""
 
     @property
     def tensor(self) -> Tensor:
@@ -42,18 +42,18 @@ class Encoded(Protocol):
 
     @property
     def nbytes(self) -> int:
-        """The number of all bytes."""
+        """The total size in bytes."""
 
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
-        """Return a range of the numbers in float32, (end - begin,), in `out` if that is given."""
+        """Return the elements from `begin` to `end` as float32, (end - begin,), writing into `out` if it is given."""
 
     def to(self, device: torch.device) -> Encoded:
-        """Return the same numbers on a device."""
+        """Return the same encoded values on a device."""
 
 
 @dataclass(frozen=True)
 class Stored:
-    """Numbers (n,) in the dtype of their checkpoint; see `Encoded`."""
+    """Values (n,) kept in their checkpoint's dtype; see `Encoded`."""
 
     tensor: Tensor
 
@@ -70,10 +70,10 @@ class Stored:
 
 @dataclass
 class _Memory:
-    """What a weight and its views share.
+    """The storage that a frozen weight and its views share.
 
     Args:
-        size: The number of entries of the whole weight.
+        size: The number of elements of the whole weight.
         is_written: Whether the weight was written to, so that `encoded` is a float32 tensor of its own.
     """
 
@@ -87,7 +87,9 @@ class _Memory:
         return _Memory(encoded if device == encoded.tensor.device else encoded.to(device), self.size, self.is_written)
 
     def make_writable(self) -> None:
-        """Convert the weight for good. RWKV, for example, rescales its weights in evaluation mode."""
+        """Permanently decode the weight so that it can be modified; RWKV, for example, rescales weights in evaluation
+        mode.
+        """
         if not self.is_written:
             self.encoded, self.is_written = Stored(self.encoded.decode(0, self.size).clone()), True
 
@@ -102,7 +104,7 @@ class FrozenWeight(Tensor):
     def __new__(
         cls: Any, memory: _Memory, shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype
     ) -> FrozenWeight:
-        """Return a view of some memory."""
+        """Create a view of the shared storage with the given shape, strides and offset."""
         device = memory.encoded.tensor.device
         made: FrozenWeight = Tensor._make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
         made._memory = memory
@@ -112,7 +114,7 @@ class FrozenWeight(Tensor):
         """Return the values as an ordinary tensor with the same strides.
 
         Args:
-            briefly: Whether the result may be overwritten by this thread's next such call.
+            briefly: Whether the result may live in a reused buffer, which this thread's next such call overwrites.
         """
         begin = int(self.storage_offset())
         extent = 1 + sum((size - 1) * stride for size, stride in zip(self.shape, self.stride(), strict=True))
@@ -127,11 +129,11 @@ class FrozenWeight(Tensor):
 
     @property
     def nbytes(self) -> int:  # type: ignore[override]
-        """The bytes that it takes in memory."""
+        """The memory that the encoded tensor takes, in bytes."""
         return self._memory.encoded.nbytes * self.numel() // self._memory.size
 
     def untyped_storage(self) -> torch.UntypedStorage:
-        """Return the storage of the encoded numbers, by which views of one weight are recognised."""
+        """Return the storage of the encoded values, by which views of one weight are recognised."""
         return self._memory.encoded.tensor.untyped_storage()
 
     @property
@@ -148,13 +150,13 @@ class FrozenWeight(Tensor):
         self._memory = value._memory
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
-        """Return a copy that takes no memory."""
+        """Return a copy that shares the encoded values, and so takes no further memory."""
         found = self._view(self, self._memory.copy_to(self.device))
         vars(found).update({key: copy.deepcopy(each, memo) for key, each in vars(self).items() if key != "_memory"})
         return found
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle the encoded numbers."""
+        """Pickle the encoded values, without decoding them."""
         return FrozenWeight, (self._memory, self.shape, self.stride(), self.storage_offset(), self.dtype), vars(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -183,7 +185,7 @@ class FrozenWeight(Tensor):
         return None
 
     def _select_rows(self, indices: Tensor) -> Tensor | None:
-        """Return the output of an embedding, for which only the selected rows are converted; None if all have to be."""
+        """Look up embedding rows, decoding only those selected; None if the encoding requires decoding all rows."""
         encoded = self._memory.encoded
         if not isinstance(encoded, Stored):
             return None
@@ -191,7 +193,9 @@ class FrozenWeight(Tensor):
         return torch.embedding(rows, indices).to(self.dtype)
 
     def _apply_in_pieces(self, x: Tensor, bias: Tensor | None = None) -> Tensor:
-        """Return `linear` of a few rows, as in the generation of a token; the last bits may differ from its own."""
+        """Compute `linear(x, self, bias)` for a few input rows, decoding the weight in cache-sized chunks. The last
+        bits may differ from those of `linear`.
+        """
         (outputs, inputs), encoded = self.shape, self._memory.encoded
         begin, step, rows = int(self.storage_offset()), max(1, _CACHED // inputs), x.reshape(-1, inputs)
         pieces = list[Tensor]()
@@ -232,7 +236,7 @@ class FrozenWeight(Tensor):
 
 
 def _take_buffer(size: int) -> Tensor:
-    """Return this thread's memory for a decoded weight on the CPU.
+    """Return `size` elements of this thread's reusable float32 buffer for decoded weights on the CPU.
 
     With a new tensor for each layer, the heap grows by about a float32 model: the small activations that are kept for
     the backward pass settle in the gaps, so that the next weight doesn't fit there.
@@ -257,7 +261,7 @@ def _make_meta(shape: Sequence[int]) -> Tensor:
 
 
 def _list_written(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[FrozenWeight]:
-    """Return the frozen weights to which an operation writes."""
+    """Return the frozen weights among an operation's arguments that it modifies in place."""
     declared = function._schema.arguments
     given = dict(zip((each.name for each in declared), args, strict=False)) | kwargs
     targets = [given.get(each.name) for each in declared if each.alias_info is not None and each.alias_info.is_write]
@@ -265,13 +269,13 @@ def _list_written(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) ->
 
 
 def wrap_encoded(encoded: Encoded, shape: Sequence[int]) -> FrozenWeight:
-    """Return a contiguous float32 tensor of encoded numbers."""
+    """Wrap encoded values as a `FrozenWeight`, which behaves like a contiguous float32 tensor of the given shape."""
     like = _make_meta(shape)
     return FrozenWeight(_Memory(encoded, like.numel()), shape, like.stride(), 0, torch.float32)
 
 
 def keep_as_stored(model: nn.Module) -> nn.Module:
-    """Let a model that is not trained compute in float32, in place; its matrices in half precision are not copied."""
+    """Make a frozen model compute in float32, in place, while its half-precision matrices stay stored as they are."""
     wrapped = dict[int, tuple[Tensor, nn.Parameter]]()  # tied weights stay tied
     for module in model.modules():
         for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):

@@ -1,4 +1,4 @@
-"""The identity of a base model: the weights that a training begins with, and neither sends nor stores."""
+"""The identity of a base model: the initial weights of a training run, which are neither sent nor stored."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IGNORE = f"to use it anyway, remove `{KEY}` from the run's run.json"
 
 @dataclass(frozen=True)
 class BaseIdentity:
-    """What identifies a base model, and where it was found; all is empty if there is none, or it is not known.
+    """The digests and location of a base model; all fields are empty if there is none, or it is not known.
 
     Args:
         name: the model's name on a hub, or the absolute path of its folder.
@@ -31,7 +31,8 @@ class BaseIdentity:
         weights: SHA-256 of the tensors of its checkpoint.
         preprocessor: SHA-256 of its tokenizer, or of the settings of its image processor.
         frozen: SHA-256 of the frozen parameters of a model that the user's own code builds.
-        frozen_stored: whether the run's `parameters.safetensors` holds these, so that predictions don't need them.
+        frozen_stored: whether the run's `parameters.safetensors` includes the frozen parameters, so that predictions
+            don't need the originals.
         is_old: whether the run began before version 0.4, which loads a classifier in its checkpoint's dtype.
     """
 
@@ -65,13 +66,13 @@ class BaseIdentity:
         return {KEY: entry} if entry else {}
 
     def relative_to(self, run: Path) -> BaseIdentity:
-        """Return the identity with the way from a run's folder to the model's, so that both can be moved together."""
+        """Return a copy with the model folder's path relative to the run folder, so that both can be moved together."""
         if not os.path.isabs(self.name) or Path(self.name).drive != run.resolve().drive:
             return self
         return replace(self, from_run=os.path.relpath(self.name, run.resolve()))
 
     def require_base_of(self, run: Path, model: nn.Module) -> None:
-        """Refuse to begin with the adapters of a run that had another base model.
+        """Raise if adapters are to be loaded from a run that was trained on a different base model.
 
         Raises:
             RunError: if the model stores adapters only, and the digests differ.
@@ -88,10 +89,10 @@ class BaseIdentity:
             )
 
     def with_frozen(self, model: nn.Module, trained_later: Collection[str] = ()) -> BaseIdentity:
-        """Return the identity with the digest of a model's frozen parameters, unless a checkpoint identifies them.
+        """Return a copy with the digest of the model's frozen parameters, unless a checkpoint already identifies them.
 
         Raises:
-            RunError: if it has another digest of them already.
+            RunError: if this identity already has a different digest of the frozen parameters.
         """
         if self.weights or (not self.frozen and all(each.requires_grad for each in model.parameters())):
             return self
@@ -104,7 +105,8 @@ class BaseIdentity:
             raise RunError(
                 "the frozen parameters of the task's model are not those with which the run began: their digest is"
                 f" {frozen[:12] or 'empty'}, not {self.frozen[:12]}",
-                f"let the task load the same pretrained weights as then, and freeze the same layers; {IGNORE}",
+                "let the task load the same pretrained weights as at the start of the run, and freeze the same layers;"
+                f" {IGNORE}",
             )
         return replace(self, frozen=frozen, frozen_stored=bool(frozen) and _is_stored_whole(model))
 

@@ -1,4 +1,4 @@
-"""A module as the model of a task: each call returns a copy, so that no training changes the user's module."""
+"""Lets a module serve as a task's model: each call returns a copy, so that training never changes the original."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.core.registry import short
 
 
 def copy_module(module: nn.Module) -> nn.Module:
-    """Copy a module, also one that holds results of a forward pass, as with `torch.nn.utils.weight_norm`."""
+    """Deep-copy a module, even one that caches non-leaf tensors, as with `torch.nn.utils.weight_norm`."""
     held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, Tensor)]
     return copy.deepcopy(module, {id(each): each.detach() for each in held if not each.is_leaf})
 
@@ -44,7 +44,7 @@ class ModuleCopies:
 
 
 def detach_model(build: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
-    """Return a task's model for one run, so that the run and the user's own modules don't change each other.
+    """Return a model builder for one run, isolated so that the run and the user's own modules don't change each other.
 
     A module is copied now. A function that refers to a module, such as `lambda: model`, will return copies.
     """
@@ -60,5 +60,6 @@ def detach_model(build: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
 
 
 def _build_copy(build: Callable[[], nn.Module]) -> nn.Module:
+    """Call `build`, and return a copy of the module that it returns."""
     built = build()
     return copy_module(built) if isinstance(built, nn.Module) else built

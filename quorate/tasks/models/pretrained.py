@@ -1,4 +1,4 @@
-"""Pretrained models of `transformers`, by their name on a model hub or by their folder, with new classes."""
+"""Loads pretrained models of `transformers` by hub name or folder, optionally with a new classification head."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class ModelName(str):
 
 
 def options_of(name: str) -> dict[str, Any]:
-    """Return the arguments that each `from_pretrained` needs, so that it loads the revision of the run."""
+    """Return the `from_pretrained` keyword arguments that pin the run's revision and forbid remote code."""
     revision = getattr(name, "revision", "")
     return {"trust_remote_code": False, **({"revision": revision} if revision else {})}
 
 
 @contextmanager
 def without_weights() -> Iterator[None]:
-    """Neither download nor read the weights of pretrained models for a while; they are built on the device "meta"."""
+    """Within the context, pretrained models are built on the "meta" device, without downloading or reading weights."""
     token = _without_weights.set(True)
     try:
         yield
@@ -63,7 +63,7 @@ def build_from_config(transformers: Any, kind: str, name: str, **changes: Any) -
 
     Args:
         kind: The name of a class such as "AutoModelForCausalLM".
-        changes: Entries of the configuration, in place of its own.
+        changes: Configuration entries to override.
     """
     config = transformers.AutoConfig.from_pretrained(name, **options_of(name), **changes)
     with torch.device("meta"):
@@ -75,7 +75,7 @@ class Classifier(nn.Module):
 
     Args:
         model: the model.
-        padding: the id of tokens that fill up short texts; None: inputs are images.
+        padding: the id of the padding token; None if the inputs are images.
     """
 
     def __init__(self, model: nn.Module, padding: int | None = None) -> None:
@@ -90,7 +90,7 @@ class Classifier(nn.Module):
 
 
 def classifier(name: str, kind: str, classes: int, padding: int | None = None) -> Classifier:
-    """Return a pretrained model whose last layer is new, in float32: in half precision, small updates are rounded away.
+    """Load a pretrained model with a new classification head, in float32, since half precision loses small updates.
 
     Args:
         kind: "AutoModelForImageClassification" or "AutoModelForSequenceClassification".
@@ -107,17 +107,18 @@ def classifier(name: str, kind: str, classes: int, padding: int | None = None) -
 
 
 def tokenizer(name: str) -> Any:
-    """Return the tokenizer of a pretrained model; see `classifier`."""
+    """Load the tokenizer of a pretrained model; see `load_classifier` for errors."""
     with loading(name) as transformers:
         return transformers.AutoTokenizer.from_pretrained(name, **options_of(name))
 
 
 def image_processor(name: str) -> Any:
-    """Return the image processor of a pretrained model; None if it has none. See `classifier`."""
+    """Load the image processor of a pretrained model; None if it has none. See `load_classifier` for errors."""
     with loading(name) as transformers:
         from transformers.models.auto.image_processing_auto import AutoImageProcessor  # this needs no torchvision
 
         def read(file: str) -> dict[str, Any]:
+            """Return the contents of one of the model's JSON files; {} if it does not exist."""
             lenient = {"revision": options_of(name).get("revision"), "_raise_exceptions_for_missing_entries": False}
             path = transformers.utils.cached_file(name, file, **lenient)
             return {} if path is None else dict(json.loads(Path(path).read_bytes()))
@@ -130,7 +131,7 @@ def image_processor(name: str) -> Any:
 
 
 def count_channels(name: str) -> int:
-    """Return the number of channels of the images that a pretrained model takes; see `classifier`."""
+    """Return the number of image channels that a pretrained model takes; see `load_classifier` for errors."""
     with loading(name) as transformers:
         config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
         return int(getattr(getattr(config, "vision_config", config), "num_channels", 3))
@@ -138,7 +139,7 @@ def count_channels(name: str) -> int:
 
 @contextmanager
 def loading(name: str) -> Iterator[Any]:
-    """Import `transformers`, and load a model without its own messages.
+    """Yield `transformers` for loading the named model, with its logs silenced and load errors made `RecipeError`s.
 
     Raises:
         RecipeError: if it is not installed, or has no such model.
@@ -174,7 +175,7 @@ def loading(name: str) -> Iterator[Any]:
 
 
 def _admit_base_models(transformers: Any, gate: DataGate, name: str) -> None:
-    """Pass the model through the gate that `transformers` also loads if `name` holds only adapters for it."""
+    """If `name` holds only adapters, check their base model, which `transformers` also loads, with the site's gate."""
     seen, base = {name}, name
     while (config := transformers.utils.find_adapter_config_file(base)) is not None:
         base = str(json.loads(Path(config).read_bytes()).get("base_model_name_or_path") or name)

@@ -19,7 +19,7 @@ from quorate.tasks import Task
 from quorate.tasks.own_training.data_forms import DataForm, read_data
 
 FIT_ARGUMENTS = ("round", "client", "seed", "state", "test")
-"""The keyword arguments that a training function receives if it has them."""
+"""The keyword arguments that a training function receives if its signature names them."""
 _NOTE = (
     "clients train by the task's own code, and send only the changed parameters and the loss that it returns; simulated"
     " times assume one pass over a client's samples in a round"
@@ -78,7 +78,7 @@ def own_training(
         evaluate: The function `evaluate(model, data)` that returns the loss, or a dict of numbers.
         client_metric: The entry of `evaluate` by which clients compare models, and stop early.
         loss: In place of `evaluate`, a function (output, y) -> mean over the batch, with which Quorate evaluates.
-        metrics: Further functions (output, y) -> number beside `loss`, by name.
+        metrics: Further functions (output, y) -> number, by name, in addition to `loss`.
         averaged: Names or patterns, such as "teacher.*", of buffers and frozen parameters that `fit` changes. Running
             statistics of normalisation layers, and whatever `forward` changes, are averaged without being named.
 
@@ -114,13 +114,16 @@ def own_training(
 
 
 def list_arguments(function: Callable[..., Any], offered: Sequence[str]) -> list[str]:
-    """Return the offered names that a function has as arguments after its first two, unless `partial` has set them."""
+    """Return the `offered` names that are parameters of a function after its first two, and not bound by `partial`."""
     further = list(inspect.signature(function).parameters)[2:]
     bound = function.keywords if isinstance(function, partial) else {}
     return [name for name in offered if name in further and name not in bound]
 
 
 def _require_arguments(name: str, function: Any, offered: Sequence[str]) -> None:
+    """Raise `RecipeError` unless the user's function can be called with (model, data) and the offered arguments it
+    names.
+    """
     if not callable(function):
         raise RecipeError(f"`{name}` must be a function, got a `{type(function).__name__}`", f"def {name}(model, data)")
     try:
@@ -134,7 +137,7 @@ def _require_arguments(name: str, function: Any, offered: Sequence[str]) -> None
 
 
 def _refuse_outputs(output: Any, y: Any) -> Any:
-    """Stand in for a loss or metric that only the user's code computes."""
+    """Always raise `RecipeError`; a placeholder for a loss or metric that only the user's code can compute."""
     raise RecipeError(
         "this needs the loss as a function of the model's outputs, but only the task's own code computes it",
         "give `loss=` and `metrics=` to `own_training`, in place of `evaluate=`",

@@ -1,4 +1,4 @@
-"""A client's samples in the form in which the user has given all data: a DataLoader, a data set, or two tensors."""
+"""Gives a client its samples in the form in which the user supplied the data: DataLoader, data set or two tensors."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _BUILD_IT = "give the data set to `own_training`, and build the DataLoader in yo
 
 @dataclass(frozen=True)
 class DataForm:
-    """How the user's code takes its data.
+    """The form in which the user's code expects its data.
 
     Args:
-        kind: The form.
-        options: The arguments of a loader.
+        kind: Whether the data are a DataLoader, a data set or a pair of tensors.
+        options: The DataLoader's keyword arguments.
         shuffle: Whether a loader draws samples in a random order.
         replacement: Whether it draws them with replacement.
-        share: The number of samples that it draws in an epoch, as a multiple of those that it has.
+        share: The number of samples that the loader draws in an epoch, as a multiple of the data set's size.
         has_targets: Whether Quorate can tell inputs and targets apart.
     """
 
@@ -58,7 +58,7 @@ class DataForm:
         return replace(self, options={**self.options, "drop_last": False}, shuffle=False)
 
     def select(self, data: Data, positions: Tensor) -> Any:
-        """Return the samples at some positions (n,); tensors are copies, and a loader is a new one."""
+        """Return the samples at the indices (n,) in this form: as copied tensors, a data set, or a new DataLoader."""
         if isinstance(data, Samples):
             dataset: Any = Subset(data.dataset, positions.tolist())
             collate = data.collate.collate if isinstance(data.collate, _WithTargets) else data.collate
@@ -81,7 +81,7 @@ class DataForm:
 
 @dataclass(frozen=True)
 class _WithTargets:
-    """A collate function for Quorate's own look at samples whose batches have no targets; they are all 0."""
+    """A collate function that adds all-zero targets to batches that have none, for Quorate's internal use."""
 
     collate: Callable[[list[Any]], Any]
 
@@ -120,6 +120,7 @@ def read_data(given: Any, what: str) -> tuple[Data, DataForm]:
 
 
 def _require_dataset(dataset: Any, what: str) -> None:
+    """Raise `WrongType` unless the value is a single map-style data set."""
     if isinstance(dataset, IterableDataset):
         raise WrongType(
             f"`{what}` is an iterable data set, whose samples can't be counted or divided among clients",
@@ -133,7 +134,7 @@ def _require_dataset(dataset: Any, what: str) -> None:
 
 
 def _read_form(loader: DataLoader[Any], what: str) -> DataForm:
-    """Return the form of a loader; its generator is left out, since it would connect the clients of a simulation."""
+    """Return a DataLoader's `DataForm`, without its generator, which would couple the clients of a simulation."""
     sampler: Any = loader.sampler
     if type(loader).__iter__ is not DataLoader.__iter__:
         obstacle = f"is a `{type(loader).__name__}` with an `__iter__` of its own"
@@ -150,7 +151,7 @@ def _read_form(loader: DataLoader[Any], what: str) -> DataForm:
 
 
 def _has_targets(dataset: Any, collate: Callable[[list[Any]], Any]) -> bool:
-    """Return whether a batch of the first sample has targets; one that can't be read is reported when it is used."""
+    """Return whether the first sample collates to a batch with targets; True if it can't be read, which fails later."""
     before = states()
     try:
         try:

@@ -4,7 +4,7 @@ A partition is a function in a file of the same name, `(data, size, rand, *, ...
 integer tensor per worker; together they contain every sample once.
 
 Keys:
-    seed: of the partition alone, so that runs with other seeds have the same one; by default the run's.
+    seed: the partition's own seed, so that runs with different seeds use the same partition; by default the run's seed.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ _OF_ROWS = {f"{__name__}.{name}" for name in ("iid", "dirichlet", "shards", "by_
 
 
 def with_seed(partition: Partition, seed: int) -> Partition:
-    """Return a partition that is in all runs what it is in one with this seed."""
+    """Return the partition fixed to this seed, so that it is the same whatever the run's seed."""
     return partial(_with_stream, partition, Rand(seed).fold("partition"))
 
 
 def _with_stream(partition: Partition, own: Rand, data: Data, size: int, rand: Rand) -> list[Tensor]:
+    """Call the partition with the fixed random stream `own`, ignoring the run's `rand`."""
     return partition(data, size, own)
 
 
 def without_seed(partition: Partition) -> Partition:
-    """Return the function of a partition, without its settings and `with_seed`."""
+    """Return the bare partition function, unwrapped from its bound settings and from `with_seed`."""
     while isinstance(partition, partial):
         partition = partition.args[0] if partition.func is _with_stream else partition.func
     return partition
@@ -70,13 +71,16 @@ def _divide_groups(partition: Partition, person: NDArray[np.int64], data: Data, 
 
 
 def require_samples(data: Data, size: int) -> None:
-    """Refuse fewer samples than workers.
+    """Validate that there are at least as many samples as workers.
 
     Raises:
         RecipeError: if a worker would have no sample.
     """
     if not len(data):
-        raise RecipeError("the task has no training samples", "look whether its file, or a filter, leaves any")
+        raise RecipeError(
+            "the task has no training samples",
+            "check that its file has samples, and that no filter removes all of them",
+        )
     if len(data) < size:
         raise RecipeError(
             f"{size} workers can't share {len(data)} training samples: each needs at least one",
@@ -85,7 +89,7 @@ def require_samples(data: Data, size: int) -> None:
 
 
 def require_workers(data: Data, size: int) -> None:
-    """Refuse a number of workers that is less than 1, or more than the number of samples.
+    """Validate that the number of workers is between 1 and the number of samples.
 
     Raises:
         RecipeError: if there is no worker, or a worker would have no sample.
@@ -100,7 +104,7 @@ def class_of(data: Data, name: str) -> Tensor:
 
     Args:
         data: the training data.
-        name: of the partition, for the message.
+        name: the partition's name, for the error message.
 
     Raises:
         RecipeError: if the targets are not one integer per sample.

@@ -22,7 +22,7 @@ def by_size(
         data: the training data.
         size: number of workers.
         rand: the random stream.
-        sizes: (size,), proportional to the sizes of the shards, in the order of the ranks.
+        sizes: (size,), the relative sizes of the shards, in the order of the ranks.
         exponent: without `sizes`, the shard of rank r is proportional to (r + 1)^-exponent; 0 makes all equal.
 
     Returns:
@@ -52,7 +52,9 @@ def by_size(
 
 
 def _counts(n: int, weights: Tensor) -> Tensor:
-    """Divide n by largest remainders; a worker that would have none gets one from the largest shard."""
+    """Divide n samples in proportion to the weights by largest remainders; an empty shard takes one from the
+    largest.
+    """
     weights = weights / weights.max()
     ideal = n * (weights / weights.sum())
     counts = ideal.long()

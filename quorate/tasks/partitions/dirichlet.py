@@ -34,8 +34,7 @@ def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[
 
     Raises:
         RecipeError: if there is no worker or fewer samples than workers, if y does not hold class labels, or if alpha
-        is
-            not a positive, finite number.
+            is not a positive, finite number.
     """
     require_workers(data, size)
     label = class_of(data, "dirichlet")

@@ -84,7 +84,7 @@ def find(data: Path | None, *names: str) -> Path:
 
 
 def require_all_columns(path: Path) -> None:
-    """Refuse a file that will be read whole, or by the places of its columns, at a site that withholds columns.
+    """Raise if the site withholds columns of this file; for readers that read it whole or by column position.
 
     Raises:
         DataRefused: naming the rule.
@@ -114,7 +114,7 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def out_of_memory(path: Path) -> DataError:
-    """Return the error for a file that has used up the memory while it was read."""
+    """Return the `DataError` for running out of memory while reading a file."""
     return DataError(f"`{path}` can't be read: the memory ran out", "split the file, or use a machine with more memory")
 
 
@@ -123,10 +123,10 @@ def open_content(path: Path, compressed: bool = False) -> Iterator[BinaryIO]:
     """Open a file for reading in binary mode, and decompress it if it begins as a gzip file does.
 
     Args:
-        compressed: refuse the file unless it is a gzip file.
+        compressed: whether to require that the file is a gzip file.
 
     Raises:
-        DataError: for errors of the operating system and of gzip, also inside the `with` block.
+        DataError: if the operating system or gzip reports an error, also inside the `with` block.
     """
     with open_file(path) as file:
         try:

@@ -88,6 +88,7 @@ def read_census(path: Path) -> Census:
 
 
 def _read(path: Path, number: int, name: str, value: str, index: dict[str, int] | None) -> int:
+    """Parse a cell as an integer or, with `index`, as a category index that is -1 for a missing value."""
     if index is None:
         whole = value if value.isdigit() else plain_number(value)
         if not re.fullmatch(r"\d{1,9}", whole, re.ASCII):

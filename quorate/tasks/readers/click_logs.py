@@ -75,6 +75,7 @@ def read_one_hot(path: Path, bits: int) -> tuple[Tensor, Tensor]:
 
 
 def _criteo(path: Path) -> Iterator[Sample]:
+    """Yield (line number, label, features) for each validated row of Criteo's CSV."""
     for number, cells in read_table(path, HEADER, header="Id,Label,I1,...,I13,C1,...,C26"):
         numbers, categories = cells[: 2 + len(COUNTS)], cells[2 + len(COUNTS) :]
         for place, (name, cell) in enumerate(zip(HEADER, numbers, strict=False)):
@@ -91,11 +92,12 @@ def _criteo(path: Path) -> Iterator[Sample]:
 
 
 def _rounded(cell: str) -> str:
-    """Return an integer above 2 as the floor of its squared logarithm, and other cells unchanged."""
+    """Replace an integer above 2 by a bucket label with the floor of its squared logarithm; keep other cells."""
     return f"log {math.floor(math.log(int(cell)) ** 2)}" if cell and int(cell) > 2 else cell
 
 
 def _one_hot(path: Path) -> Iterator[Sample]:
+    """Yield (line number, label, features) for each validated line `label index:1 ...`."""
     require_all_columns(path)
     fields = None
     for number, text in read_lines(path):
@@ -117,6 +119,7 @@ def _one_hot(path: Path) -> Iterator[Sample]:
 
 
 def _hashed(path: Path, samples: Iterable[Sample], bits: int) -> tuple[Tensor, Tensor]:
+    """Hash the samples' features into 2**bits rows, and return the row indices (n, fields) and labels (n,)."""
     require_bits(bits)
     rows: dict[tuple[str, str], int] = {}
     x, y, fields = array("q"), array("f"), 1

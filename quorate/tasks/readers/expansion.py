@@ -18,10 +18,10 @@ _BLOCK = 1 << 22  # bytes
 
 
 def require_gzip_expansion(path: Path) -> None:
-    """Refuse a gzip file whose beginning, of any length, expands too much; other files pass.
+    """Raise if a gzip file, or any prefix of it, exceeds the decompression ratio limit; other files pass.
 
     Raises:
-        DataError: with the sizes.
+        DataError: if the file expands too much; the message gives the sizes.
     """
     with open_file(path) as file:
         if file.read(2) != b"\x1f\x8b" or file.seek(0, io.SEEK_END) * DEFLATE <= limits.FREE_EXPANSION:

@@ -19,7 +19,7 @@ def feature_id(field: str, value: str) -> int:
     """Return the hash of a feature, in 0 ... 2**64 - 1: BLAKE2b of `field=value` in UTF-8, little-endian.
 
     Args:
-        field: its name, without `=`, e.g. "C14".
+        field: the feature's name, without `=`, e.g. "C14".
         value: any text; an empty one is a missing value.
     """
     return int.from_bytes(blake2b(f"{field}={value}".encode(), digest_size=8).digest(), "little")
@@ -31,7 +31,7 @@ def feature_row(field: str, value: str, bits: int) -> int:
 
 
 def require_bits(bits: int, maximum: int = MAX_BITS) -> None:
-    """Refuse an unsupported size of a table.
+    """Validate `bits`, the base-2 logarithm of a hash table's number of rows.
 
     Raises:
         RecipeError: if bits is less than 1 or more than `maximum`.

@@ -40,7 +40,7 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
 
 
 def _read(path: Path, stream: BinaryIO, dimensions: int, at_most: int) -> Tensor:
-    """Read a stream of at most `at_most` bytes."""
+    """Parse and validate IDX data from a stream that can hold at most `at_most` bytes."""
     magic, head = UINT8 << 8 | dimensions, 4 + 4 * dimensions
     header = stream.read(head)
     if header[:4] != magic.to_bytes(4, "big"):

@@ -20,24 +20,24 @@ _WHOLE, _EXPONENT = r"^(\d+)[.,]0$", r"^\d(?:[.,]\d+)?[eE]\+?\d{1,2}$"
 
 
 def read_keys(path: Path, column: str, lines: Sequence[int], cells: Sequence[str]) -> list[str]:
-    """Return the keys of a table's rows, each in the one form in which it is compared; see `keys_of`.
+    """Return the normalized, validated keys of a table's rows as a list; see `normalize_keys`.
 
     Args:
-        lines: the number of each row's line.
+        lines: the line number of each row.
     """
     return keys_of(path, column, lines.__getitem__, pl.Series(cells, dtype=pl.String)).to_list()
 
 
 def keys_of(path: Path, column: str, place: Callable[[int], int], cells: pl.Series) -> pl.Series:
-    """Return the keys of a table's rows, (n,), each in the one form in which it is compared.
+    """Normalize the keys (n,) of a table's rows for comparison, and check that they are present and unique.
 
     Args:
-        path: of the file, for errors.
-        column: its name, for errors.
-        place: returns the number of a row in the file.
+        path: the file's path, for error messages.
+        column: the key column's name, for error messages.
+        place: function from a row index to the row's number in the file.
 
     Raises:
-        DataError: naming the rows, if a key is missing, rounded, or that of two rows.
+        DataError: if a key is missing, duplicated, or was rounded by a spreadsheet; the message names the rows.
     """
     keys = cells.str.strip_chars().str.normalize("NFC").str.replace(_WHOLE, "$1")
     written = {key: plain_number(key) for key in keys.filter(keys.str.contains(_EXPONENT)).unique()}

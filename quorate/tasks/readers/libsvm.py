@@ -25,7 +25,7 @@ def read_libsvm(path: Path, features: int, dtype: torch.dtype) -> tuple[Tensor, 
     Args:
         path: the file; may be gzipped.
         features: number of features; larger indices are errors.
-        dtype: of the rows, a floating-point type.
+        dtype: the floating-point type of the returned rows.
 
     Returns:
         x: (n, features); features that the file omits are 0.
@@ -65,10 +65,11 @@ def read_libsvm(path: Path, features: int, dtype: torch.dtype) -> tuple[Tensor, 
 
 
 class _Lines:
-    """A file's lines in the form that scikit-learn reads, whatever form the file has.
+    """A file-like adapter that gives scikit-learn a text file's lines as UTF-8 bytes, whatever its encoding or
+    compression.
 
     Args:
-        path: of the file.
+        path: path of the file.
     """
 
     def __init__(self, path: Path) -> None:

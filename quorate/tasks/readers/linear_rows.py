@@ -28,16 +28,16 @@ Precision = Literal["float32", "float64"]
 def load_rows(
     data: Path | None, *, file: str, test_file: str, features: int, samples: int, groups: int, dtype: Precision
 ) -> tuple[Data, Data]:
-    """Return training and test data.
+    """Return the training and test data of a linear task, read from LIBSVM files or generated.
 
     Args:
         data: the data folder; may be None if the samples are generated.
         file: the training samples, relative to the folder, or `generated`.
         test_file: the test samples; ignored if they are generated.
-        features: columns of x.
+        features: number of input features.
         samples: number of training samples to generate; the test set has a quarter as many.
         groups: number of groups of generated samples; the group is the label.
-        dtype: of x.
+        dtype: floating-point type of the inputs.
 
     Returns:
         Two data sets with x (n, features) and y (n,), int64.
@@ -67,7 +67,7 @@ def load_rows(
 
 
 def require_l2(l2: float) -> None:
-    """Refuse a negative or infinite weight decay.
+    """Validate that the weight decay `l2` is finite and not negative.
 
     Raises:
         RecipeError: if l2 is negative or not finite.
@@ -80,8 +80,8 @@ def signed_labels(data: Data, file: str) -> Data:
     """Map the labels 0 and 1, or -1 and +1, to -1 and +1.
 
     Args:
-        data: with integer labels.
-        file: the source, for the message.
+        data: samples with integer labels.
+        file: name of the data's file, for the error message.
 
     Raises:
         DataError: if there are other labels.
@@ -103,7 +103,7 @@ def linear_model(features: int, dtype: Precision) -> nn.Module:
 
 
 def sign_accuracy(output: Tensor, y: Tensor) -> float:
-    """Return the share of samples whose output has the sign of the label, in [0, 1]; an output of 0 counts as +1.
+    """Return the fraction of samples whose output has the sign of the label, in [0, 1]; an output of 0 counts as +1.
 
     Args:
         output: (n,).
@@ -117,6 +117,7 @@ def _dtype(name: Precision) -> torch.dtype:
 
 
 def _generated(purpose: str, n: int, features: int, groups: int, dtype: torch.dtype) -> Data:
+    """Generate n fixed samples of a Gaussian mixture, labelled by group; `purpose` selects the random stream."""
     rand = Rand(0).fold("generated", features, groups)
     centers = torch.randn(groups, features, generator=rand.fold("centres").generator(), dtype=torch.float64)
     centers /= centers.norm(dim=1, keepdim=True)
@@ -127,6 +128,7 @@ def _generated(purpose: str, n: int, features: int, groups: int, dtype: torch.dt
 
 
 def _read(path: Path, features: int, dtype: torch.dtype) -> Data:
+    """Read a LIBSVM file as `Data`; raise `DataError` if a label is not an integer."""
     x, y = read_libsvm(path, features, dtype)
     labels = y.long()
     if not torch.equal(labels.double(), y):
@@ -147,7 +149,9 @@ def of_two_classes(
     samples: int,
     dtype: Precision,
 ) -> Task:
-    """Return the task of a linear model with labels -1 and +1; see `load_rows`."""
+    """Return a binary classification task for a linear model with the given loss and labels -1 and +1; see
+    `load_rows`.
+    """
     require_l2(l2)
     train, test = load_rows(
         data, file=file, test_file=test_file, features=features, samples=samples, groups=2, dtype=dtype

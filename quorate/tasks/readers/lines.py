@@ -24,7 +24,7 @@ _ENCODINGS = {
     rb"[^\0]\0[^\0]\0": "utf-16-le",
     rb"\0[^\0]\0[^\0]": "utf-16-be",
 }
-"""How texts in other encodings than UTF-8 begin: with a byte-order mark, or with two characters of ASCII."""
+"""Patterns for the first bytes of texts that are not UTF-8: a byte-order mark, or two wide ASCII characters."""
 _EXPORT = "open it, and export the table as CSV, or the text as plain text"
 _NO_TEXT = {
     rb"PK\x03\x04": ("a zip archive or a workbook, such as .xlsx", _EXPORT),
@@ -35,14 +35,14 @@ _NO_TEXT = {
     rb"\s*<(!doctype )?html": ("a web page", "download the file itself; the page may say why it was sent instead"),
     rb"version https://git-lfs": ("a pointer of Git LFS, without the content", "git lfs pull"),
 }
-"""How files begin that are something else than the text that was expected, and what to do about it."""
+"""Patterns for the first bytes of files that are not plain text, each with a description and a hint."""
 
 
 def read_lines(path: Path, longest: int = MAX_LINE_LENGTH) -> Iterator[tuple[int, str]]:
     """Yield the lines of a text file, which may be compressed by gzip.
 
     Args:
-        longest: number of characters of a line, at most.
+        longest: maximum number of characters in a line.
 
     Yields:
         (number, text): numbers count from 1; texts have no newline.
@@ -58,10 +58,10 @@ def read_lines(path: Path, longest: int = MAX_LINE_LENGTH) -> Iterator[tuple[int
 
 
 def bad_line(path: Path, number: int, wrong: str) -> DataError:
-    """Return the error for an invalid line of a file.
+    """Return a `DataError` for an invalid line of a file.
 
     Args:
-        wrong: what is wrong, as it follows "line 7".
+        wrong: the problem, phrased to follow "line 7".
     """
     return DataError(f"`{path}`: line {number} {wrong}", DAMAGED)
 
@@ -72,13 +72,13 @@ def excerpt(text: str) -> str:
 
 
 def refuse_other_formats(path: Path, start: bytes) -> None:
-    """Refuse a file that is no text.
+    """Raise if a file's first bytes show that it is not plain text, but e.g. a workbook, a PDF or a web page.
 
     Args:
         start: the first bytes of its content.
 
     Raises:
-        DataError: naming its format, and what to do.
+        DataError: if the file has another format; the message names it, and says what to do.
     """
     for pattern, (what, hint) in _NO_TEXT.items():
         if re.match(pattern, start.removeprefix(b"\xef\xbb\xbf"), re.IGNORECASE):
@@ -86,11 +86,12 @@ def refuse_other_formats(path: Path, start: bytes) -> None:
 
 
 def encoding_of(start: bytes) -> str:
-    """Return the encoding of a text from its first bytes: `utf-8-sig`, unless they are of UTF-16 or UTF-32."""
+    """Detect a text's encoding from its first bytes: UTF-16 or UTF-32, or else `utf-8-sig`."""
     return next((name for pattern, name in _ENCODINGS.items() if re.match(pattern, start)), "utf-8-sig")
 
 
 def _lines(path: Path, stream: BinaryIO, longest: int) -> Iterator[tuple[int, str]]:
+    """Decode a binary stream, and yield (line number, text) while enforcing the limits on line and file size."""
     start = stream.peek(64)  # type: ignore[attr-defined]
     refuse_other_formats(path, start)
     encoding = encoding_of(start)

@@ -33,15 +33,14 @@ def read_npz(path: Path, keys: Mapping[str, Shape]) -> dict[str, Tensor]:
 
     Args:
         path: the file.
-        keys: name -> shape of each array to read; None is any length.
+        keys: name -> expected shape of each array to read; None in a shape allows any length.
 
     Returns:
         Name -> uint8 tensor.
 
     Raises:
         DataError: if the file is missing or not a valid zip file, if a key is missing, or if an array has another type
-        or
-            shape, or another number of bytes than its header states.
+            or shape, or another number of bytes than its header states.
     """
     with open_file(path) as file:
         try:
@@ -52,7 +51,7 @@ def read_npz(path: Path, keys: Mapping[str, Shape]) -> dict[str, Tensor]:
 
 
 def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tensor:
-    """Read one array of an open archive."""
+    """Read one uint8 array from an open archive, and validate its shape and size."""
     names = archive.namelist()
     if f"{key}.npy" not in names:
         keys = [name.removesuffix(".npy") for name in names if name.endswith(".npy") and name.isprintable()]
@@ -84,7 +83,7 @@ def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tens
 
 
 def _shape(path: Path, member: IO[bytes], key: str) -> tuple[int, ...]:
-    """Return the shape in an array's header."""
+    """Read and validate an NPY header, and return the shape that it states."""
     start = member.read(len(MAGIC) + 2)
     length = int.from_bytes(start[len(MAGIC) :], "little")
     header = HEADER.fullmatch(member.read(length))

@@ -69,7 +69,7 @@ def read_ratings(path: Path) -> Ratings:
 
 
 def _problem(path: Path, number: int, cells: Sequence[str]) -> DataError:
-    """Return the error for a row that is not valid."""
+    """Return a `DataError` that names the first invalid cell of a row."""
     forms = (r"\d{1,18}", r"\d{1,18}", r"\d{1,3}(\.\d{1,6})?", r"\d{1,18}")
     for name, cell, form in zip(HEADER.split(","), cells, forms, strict=True):
         if not re.fullmatch(form, plain_number(cell), re.ASCII):

@@ -36,14 +36,14 @@ def read_table(
     optional: bool = False,
     any_last: bool = False,
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows of a table.
+    """Stream the rows of a delimited text file with known columns, finding the header and the separator.
 
     Args:
         columns: the names of the columns to read, in the order in which their cells are returned.
-        header: the usual first line, for errors.
-        decimals: columns in which a comma may stand for the decimal point, if it separates no cells.
-        optional: without a header, the columns are in this order, and there are no others.
-        any_last: the last column may have another name, if there are no further ones.
+        header: the expected header line, for error messages.
+        decimals: columns in which a comma may be the decimal mark, if commas don't separate the cells.
+        optional: whether the header may be missing; the file then has exactly these columns, in this order.
+        any_last: whether the last column may have another name, if there are no further columns.
 
     Yields:
         (number of the line, cells).
@@ -103,7 +103,7 @@ def read_table(
 
 
 def require_columns(path: Path, columns: Sequence[str]) -> list[str]:
-    """Refuse a table whose header lacks one of some columns, or has it twice; return the names of the others.
+    """Check that a table's header has each of the columns exactly once, and return the names of its other columns.
 
     Raises:
         DataError: if no line is such a header.
@@ -116,7 +116,7 @@ def require_columns(path: Path, columns: Sequence[str]) -> list[str]:
 
 
 def cells_of(text: str, separator: str, width: int) -> list[str]:
-    """Return the cells of a line, without quotes and blanks around them, and without empty ones past the width."""
+    """Split a line into cells, stripping quotes and whitespace, and dropping empty trailing cells beyond `width`."""
     cells = [text]
     if '"' not in text:
         cells = text.split(separator)
@@ -130,7 +130,7 @@ def cells_of(text: str, separator: str, width: int) -> list[str]:
 
 
 def plain_number(cell: str) -> str:
-    """Return a number without an exponent, and a whole one without a decimal point, as far as no digit is unknown.
+    """Rewrite a number without its exponent or a trailing `.0`, provided that all its digits are known.
 
     pandas writes whole numbers as `12.0` if the column has missing values, and spreadsheets some as `1.2E+01`. A number
     with fewer digits than its exponent has been rounded, and is returned as it is.
@@ -142,7 +142,7 @@ def plain_number(cell: str) -> str:
 
 
 def bad_cell(path: Path, number: int, column: str, cell: str, kind: str) -> DataError:
-    """Return the error for a cell that holds no such number.
+    """Return a `DataError` for a cell that is not the expected kind of number, with a hint on the likely cause.
 
     Args:
         kind: what the column holds, e.g. "whole number".
@@ -166,7 +166,9 @@ def _is_title(text: str, separator: str, width: int) -> bool:
 
 
 def _header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, list[int], int] | None:
-    """Return the separator, the places of the columns, and the number of all; None if the line is no header."""
+    """If a line is a header with all `columns`, return (separator, their indices, total number of columns); else
+    None.
+    """
     wanted = [normal(name) for name in columns]
     for separator in SEPARATORS:
         cells = [normal(cell) for cell in cells_of(text, separator, 0)]
@@ -178,5 +180,5 @@ def _header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, lis
 
 
 def normal(name: str) -> str:
-    """Return a column's name without capitals, blanks and punctuation."""
+    """Return a column's name in lower case, without whitespace and punctuation."""
     return re.sub(r"[\W_]", "", name.lower())

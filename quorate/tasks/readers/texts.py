@@ -17,7 +17,7 @@ _PIECE = 1 << 18  # bytes
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a file, in UTF-8, UTF-16 or UTF-32, or else Windows-1252; line ends are those of Unix.
+    """Read a text file in UTF-8, UTF-16, UTF-32 or else Windows-1252, with line endings converted to Unix style.
 
     Raises:
         DataError: if it can't be read, is no text, or has more than `LIMIT` bytes.
@@ -29,7 +29,7 @@ class Utf8Text(NamedTuple):
     """The text of a file as UTF-8.
 
     Args:
-        guess: how the file was read, for a note, if it is not valid Unicode; else "".
+        guess: a note on how the file was decoded, if it was not valid Unicode; else "".
     """
 
     content: bytes
@@ -37,7 +37,7 @@ class Utf8Text(NamedTuple):
 
 
 def read_utf8(path: Path) -> Utf8Text:
-    """Return what `read_text` does, as UTF-8. A string with one emoji takes four bytes for each of its characters."""
+    """Read a file like `read_text`, but as UTF-8 bytes: a `str` with one emoji takes four bytes for every character."""
     with open_file(path) as file:
         if os.fstat(file.fileno()).st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
@@ -60,7 +60,7 @@ def read_utf8(path: Path) -> Utf8Text:
 
 
 def is_mostly_utf8(raw: bytes) -> bool:
-    """Return whether more of the characters beyond ASCII are valid UTF-8 than not, as in a file that was cut off."""
+    """Return whether most non-ASCII characters are valid UTF-8, as in a UTF-8 file that was cut off."""
     beyond = damaged = 0
     for piece in decode_in_pieces(raw, errors="replace"):
         beyond += len(piece) - len(piece.encode("ascii", "ignore"))
@@ -69,6 +69,7 @@ def is_mostly_utf8(raw: bytes) -> bool:
 
 
 def _recode(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
+    """Convert bytes in the given encoding to UTF-8 without a byte-order mark."""
     if encoding != "utf-8-sig" or errors != "strict":
         return b"".join(each.encode() for each in decode_in_pieces(raw, encoding, errors))
     for _ in decode_in_pieces(raw):  # raises unless it is UTF-8
@@ -77,7 +78,7 @@ def _recode(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
 
 
 def decode_in_pieces(raw: bytes, encoding: str = "utf-8", errors: str = "strict") -> Iterator[str]:
-    """Yield the text of some bytes in pieces.
+    """Decode bytes incrementally, and yield the text in chunks.
 
     Raises:
         UnicodeDecodeError: if they have another encoding.

@@ -27,7 +27,7 @@ def read_blocks(path: Path, offset: int = 0) -> Generator[bytes]:
     """Yield the text of a file in blocks, each of which ends with a line feed.
 
     Args:
-        offset: The number of bytes to skip, which must end with a line.
+        offset: The number of bytes to skip, which must end at a line boundary.
 
     Raises:
         DataError: If the file can't be read, is no text, or has a very long line.
@@ -45,7 +45,7 @@ def read_blocks(path: Path, offset: int = 0) -> Generator[bytes]:
             rest = b""
         rest += text[end:]
         if len(rest) > MAX_LINE_BYTES:
-            raise DataError(f"`{path}` has a line of more than {MAX_LINE_BYTES:,} bytes", "write one row a line")
+            raise DataError(f"`{path}` has a line of more than {MAX_LINE_BYTES:,} bytes", "write one row per line")
     if rest := rest.removesuffix(_END_OF_FILE):
         yield rest + b"\n"
 
@@ -75,7 +75,7 @@ def _read_chunks(path: Path, encoding: str, offset: int) -> Iterator[bytes]:
 
 
 def find_rows(block: bytes, separator: str) -> NDArray[np.bool_]:
-    """Return for each line of a block whether it is a row: it has more than separators, blanks and quotation marks."""
+    """Return a mask of the block's lines that hold data, i.e. more than separators, whitespace and quotation marks."""
     text = np.frombuffer(block, np.uint8)
     ends = np.flatnonzero(text == LINE_FEED)
     is_filler = np.zeros(256, np.bool_)

@@ -24,7 +24,7 @@ _SAMPLE = 50  # lines in which the separator and the header are searched
 
 @dataclass(frozen=True)
 class Schema:
-    """What the columns of click logs mean; capitals, blanks and punctuation in their names make no difference.
+    """The roles of a click log's columns; case, whitespace and punctuation in their names are ignored.
 
     Args:
         label: The column with 1 for a click and 0 for none.
@@ -41,7 +41,7 @@ class Schema:
 
 @dataclass(frozen=True)
 class Layout:
-    """How one file is written.
+    """The physical layout of one click log file: separator, column names, and where the rows begin.
 
     Args:
         path: The file.
@@ -60,11 +60,11 @@ class Layout:
     titles: int
 
     def has(self, name: str) -> bool:
-        """Return whether the file has a column."""
+        """Return whether the file has a column of this name."""
         return normal(name) in map(normal, self.names)
 
     def place(self, name: str) -> int:
-        """Return the position of a column.
+        """Return the index of the named column.
 
         Raises:
             DataError: If the file has no such column, or several.
@@ -103,7 +103,7 @@ def read_layout(path: Path, schema: Schema) -> Layout:
             lines.append((number, offset + mark, len(raw) + 1 - mark, text))
         offset += len(raw) + 1
     if not lines:
-        raise DataError(f"`{path}` has no rows", "give a file with one row a line")
+        raise DataError(f"`{path}` has no rows", "give a file with one row per line")
     separator = max(SEPARATORS, key=lambda each: _rate_separator([text for *_, text in lines], each))
     rows = [split_line(text, separator) for *_, text in lines]
     labels = set(map(normal, [schema.label] if schema.label else _LABELS))
@@ -129,21 +129,22 @@ def read_layout(path: Path, schema: Schema) -> Layout:
 
 
 def _rate_separator(lines: Sequence[str], separator: str) -> tuple[int, int]:
-    """Return how many lines have the most common number of cells, unless that is 1, and this number."""
+    """Score a separator as (lines with the most common cell count, that count); the first is 0 if the count is 1."""
     width, count = Counter(len(split_line(line, separator)) for line in lines).most_common(1)[0]
     return (count if width > 1 else 0), width
 
 
 def _is_title(cells: Sequence[str]) -> bool:
+    """Return whether a line is a title: a single non-empty cell that contains letters."""
     filled = [cell for cell in cells if cell]
     return len(filled) == 1 and any(character.isalpha() for character in filled[0])
 
 
 def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tuple[Schema, list[str]]:
-    """Decide from the first file what the settings leave open.
+    """Fill in the label, number and category columns that the settings leave open, using the first file's layout.
 
     Args:
-        ignore: The columns that are no features.
+        ignore: The columns that are not used as features.
 
     Returns:
         The whole schema, and the names of the columns that are not used.

@@ -21,7 +21,7 @@ _STEPS, _LARGE, _MISSING = 8, 100, 1 << 40  # bins: per unit up to 2, the first 
 
 
 def hash_name(name: str) -> np.uint64:
-    """Return the seed of a column's hashes."""
+    """Hash a column's name, to get the seed for hashing that column's values."""
     return np.uint64(feature_id(normal(name), ""))
 
 

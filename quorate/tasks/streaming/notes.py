@@ -20,7 +20,7 @@ _NUMBER = re.compile(r"-?\d{1,18}([.,]\d+)?([eE]-\d+)?")
 
 
 def describe_label_shift(first: Tensor, test: Tensor) -> list[str]:
-    """Return a note if the share of clicks in the first training rows is far from that in the test rows.
+    """Return a note if the click rate of the first training rows is far from that of the test rows.
 
     Args:
         first: The labels of the first training rows.

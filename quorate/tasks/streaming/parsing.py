@@ -1,4 +1,4 @@
-"""A block of lines as samples: polars splits the cells, which are then checked and hashed column by column.
+"""Parses a block of lines into samples: polars splits the cells, which are then checked and hashed by column.
 
 A block that polars refuses, or would pad, is split line by line instead, which finds the line that is wrong.
 """
@@ -24,7 +24,7 @@ _THOUSANDS = r"^-?[1-9]\d{0,2}[%s]\d{3}$"
 
 
 class Samples(NamedTuple):
-    """The rows of a block.
+    """The parsed and hashed rows of a block.
 
     Args:
         x: (n, features + 1), the ids of their features in the order of the columns' names, and last that of the bias.
@@ -57,10 +57,10 @@ class BlockParser:
         self._key = layout.place(KEY) if for_prediction and layout.has(KEY) else None
 
     def parse(self, block: bytes, line: int) -> Samples:
-        """Return the samples of a block, without its blank lines.
+        """Parse a block of lines into hashed samples, skipping blank lines.
 
         Args:
-            line: The number of its first line.
+            line: The line number of the block's first line.
 
         Raises:
             DataError: With the file and the line of a row that is not valid.
@@ -92,7 +92,9 @@ class BlockParser:
         return Samples(x, y, None if self._key is None else cells[self._key].str.strip_chars(" "))
 
     def _split(self, block: bytes, rows: int) -> list[pl.Series] | None:
-        """Return the columns as polars reads them; None if it refuses them, or a line may have other cells."""
+        """Split a block into columns with polars; None if polars rejects it, or a line may have the wrong number of
+        cells.
+        """
         separator, width = self.layout.separator, len(self.layout.names)
         text, has_quotes = np.frombuffer(block, np.uint8), b'"' in block
         separates = text == ord(separator)
@@ -121,6 +123,7 @@ class BlockParser:
         return None
 
     def _split_line_by_line(self, block: bytes, lines: NDArray[np.int64]) -> list[pl.Series]:
+        """Split a block into columns in Python, raising a `DataError` that names the first malformed line."""
         separator, width, rows = self.layout.separator, len(self.layout.names), []
         for line, raw in zip(lines.tolist(), block.split(b"\n"), strict=False):
             try:
@@ -134,20 +137,20 @@ class BlockParser:
                 raise self._refuse(
                     line,
                     f"has {len(cells)} columns instead of {width}: {excerpt(text)}",
-                    "correct or delete the line; write quotation marks around cells that hold the separator",
+                    "correct or delete the line; put quotation marks around cells that contain the separator",
                 )
             rows.append(cells[:width])
         return pl.DataFrame(rows, dict.fromkeys(map(str, range(width)), pl.String), orient="row").get_columns()
 
     def _read_labels(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> NDArray[np.float32]:
-        """Return labels as 0 and 1; -1 is no click either."""
+        """Parse and validate a label column as 0 and 1; -1 also means no click."""
         refuse = self._make_refusal(cells, place, lines)
         values = self._to_floats(cells, _LABELS, refuse).to_numpy()
         refuse((values != 0) & (np.abs(values) != 1), "neither 0 nor 1", "correct or delete the line")
         return np.asarray(values == 1, np.float32)
 
     def _read_numbers(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Return numbers, with NaN for missing ones."""
+        """Parse and validate a numeric column, with NaN for missing values."""
         refuse = self._make_refusal(cells, place, lines)
         parsed = self._to_floats(cells, dict.fromkeys(MISSING, np.nan), refuse)
         values: NDArray[np.float64] = parsed.to_numpy()
@@ -158,7 +161,7 @@ class BlockParser:
         return values
 
     def _to_floats(self, cells: pl.Series, words: Mapping[str, float], refuse: Refusal) -> pl.Series:
-        """Return cells as numbers, with null for those that are neither numbers nor one of some lower-case words."""
+        """Convert cells to floats, mapping lower-cased `words` to their values; any other text becomes null."""
         if cells.dtype != pl.String:
             return cells
         text = cells.str.strip_chars()
@@ -176,7 +179,10 @@ class BlockParser:
         return values.fill_null(text.str.to_lowercase().replace_strict(words, default=None, return_dtype=pl.Float64))
 
     def _make_refusal(self, cells: pl.Series, place: int, lines: NDArray[np.int64]) -> Refusal:
+        """Return a function that raises a `DataError` for the first cell of this column that a mask marks as wrong."""
+
         def refuse(wrong: NDArray[np.bool_], what: str, hint: str) -> None:
+            """Raise a `DataError` for the first cell marked in `wrong`; do nothing if none is marked."""
             if wrong.any():
                 row = int(wrong.argmax())
                 cell = excerpt(f"{cells[row]:g}" if isinstance(cells[row], float) else cells[row] or "")
@@ -186,6 +192,7 @@ class BlockParser:
         return refuse
 
     def _refuse(self, line: int, wrong: str, hint: str) -> DataError:
+        """Return a `DataError` that names the file and the line."""
         return DataError(f"`{self.layout.path}`: line {line} {wrong}", hint)
 
 

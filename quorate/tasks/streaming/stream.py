@@ -22,7 +22,9 @@ from quorate.tasks.streaming.parsing import BlockParser, Samples
 
 
 class _Block(NamedTuple):
-    """Where a block begins: the number of its first row among all files, its file, its offset and its line."""
+    """The start of a block: the global index of its first row, its file's index, its byte offset and its line
+    number.
+    """
 
     row: int
     file: int
@@ -59,20 +61,20 @@ class ClickStream:
         return self._rows
 
     def head(self, rows: int) -> ClickStream:
-        """Return the stream of the first rows."""
+        """Return a stream limited to the first `rows` rows."""
         shorter = copy(self)
         shorter._rows = min(rows, self._rows)
         return shorter
 
     def digest(self) -> str:
-        """Return a digest by which changed files are noticed."""
+        """Return the row count and a checksum of the files, used to detect changes."""
         return f"{self._rows:x}-{self._checksum:08x}"
 
     def require_all(self) -> None:
         """Do nothing: all files have been found."""
 
     def read(self, start: int, stop: int) -> Iterator[Data]:
-        """Yield the rows from `start` to before `stop`, a block at a time.
+        """Yield the rows in the range [`start`, `stop`), one block at a time.
 
         Raises:
             DataError: If a row is not valid, or a file has become shorter.
@@ -94,7 +96,7 @@ class ClickStream:
                 )
 
     def load(self, start: int, stop: int) -> Data:
-        """Return the rows from `start` to before `stop` in memory; see `read`."""
+        """Read the rows in the range [`start`, `stop`) into memory; see `read`."""
         pieces = list(self.read(start, stop))
         return Data(torch.cat([each.x for each in pieces]), torch.cat([each.y for each in pieces]))
 

@@ -1,4 +1,4 @@
-"""The settings of the task `table` that a server derives from the counts of all sites, besides the features."""
+"""Further settings of the task `table`, beyond the features, that a server derives from the counts of all sites."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def complete_settings(
     """Return the agreed settings with balanced class weights, and with the scales of a linear model's inputs.
 
     Args:
-        found: The features and the weight decay.
+        found: The settings derived so far: the features and the weight decay.
         task: The recipe's [task].
         total: The counts of all sites.
         noisy: Whether the counts have noise, which hides the tails of distributions.

@@ -1,4 +1,4 @@
-"""The conditions of the setting `rows`. They are data, and nothing in them is evaluated."""
+"""The row filters of the setting `rows`. They are plain data; no code in them is evaluated."""
 
 from __future__ import annotations
 
@@ -62,6 +62,7 @@ def parse_conditions(rows: Mapping[str, Any]) -> tuple[Condition, ...]:
 
 
 def _is_valid(test: str, value: Any) -> bool:
+    """Return whether a value has a valid type for this kind of condition."""
     if isinstance(value, bool):
         return test not in _BOUNDS
     if isinstance(value, str):
@@ -91,7 +92,7 @@ def apply_conditions(columns: ByName[Column], conditions: tuple[Condition, ...])
 
 
 def _test(column: Column, condition: Condition, notes: list[str]) -> pl.Series:
-    """Return whether each row (n,) meets a condition; null where its value is missing."""
+    """Return a mask (n,) of the rows that meet a condition; null where the value is missing."""
     if condition.test == "missing":
         return column.values.is_null() == condition.values[0]
     names = [format_value(each) for each in condition.values]
@@ -113,7 +114,7 @@ def _test(column: Column, condition: Condition, notes: list[str]) -> pl.Series:
 
 
 def _match_categories(column: Column, names: list[str]) -> pl.Series:
-    """Return the place (n,) of each row's category among some names; -1 for other categories."""
+    """Return the index (n,) of each row's category in `names`; -1 for other categories."""
     places, text = {name: names.index(name) for name in names}, as_text(column)
     if column.exact and set(names) <= set(text.unique()):  # `a` and `A` are two categories
         return text.replace_strict(places, default=-1, return_dtype=pl.Int64).set(text.is_null(), None)
@@ -121,7 +122,7 @@ def _match_categories(column: Column, names: list[str]) -> pl.Series:
 
 
 def _read_number(column: Column, value: str | float | bool) -> float:
-    """Return a condition's value in the unit of a column of numbers or dates."""
+    """Convert a condition's value to a float comparable with a number or date column; raise if the types differ."""
     if column.kind == "date" and isinstance(value, str) and (days := _parse_date(value)) is not None:
         return days
     if column.kind == "number" and not isinstance(value, str):

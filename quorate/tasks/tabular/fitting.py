@@ -19,7 +19,7 @@ from quorate.tasks.tabular.selection import Roles, Selection
 
 
 def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
-    """Return the target: the classes that the recipe lists, or else the classes or the scale of all rows."""
+    """Return the target's `Feature`: the classes that the recipe lists, or else classes or scale fitted on all rows."""
     given = {columns.spelt(name): each for name, each in roles.categories.items()}
     column = columns[roles.target]
     return build_classes(column.name, sorted(given[column.name])) if column.name in given else target_of(column)
@@ -28,12 +28,12 @@ def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
 def fit_features(
     columns: ByName[Column], roles: Roles, target: Feature, rows: Integers | None, is_linear: bool
 ) -> tuple[Feature, ...]:
-    """Return how the predictors become inputs, followed by the target.
+    """Fit the encoding of each predictor on the given rows, and return these `Feature`s followed by the target's.
 
     Args:
         rows: The positions (n,) of the rows from which scales, medians and categories come; None for all.
-        is_linear: Whether numbers will not be limited. Their scale is then the root mean square of their distance from
-            the median, so that a heavy tail does not make gradient descent diverge.
+        is_linear: Whether the model is linear, so that numbers are not clipped. Their scale is then the root mean
+            square of their distance from the median, so that a heavy tail does not make gradient descent diverge.
 
     Raises:
         DataError: If no column can be an input.
@@ -54,7 +54,7 @@ def fit_features(
         found.append(feature)
     if not found:
         which = "in `predictors`" if roles.predictors else f"besides `{roles.target}`"
-        raise DataError(f"no column {which} holds numbers or categories that differ", "name another file")
+        raise DataError(f"no column {which} holds numbers or categories that vary between rows", "name another file")
     if rows is not None and target.kind == "number":
         values = columns[target.name].values.to_numpy()[rows]
         target = target.model_copy(update={"center": float(values.mean()), "scale": float(values.std()) or 1.0})
@@ -62,7 +62,7 @@ def fit_features(
 
 
 def describe_target(column: Column, target: Feature) -> list[str]:
-    """Return a note if a target of numbers with few different values may be meant in the other way."""
+    """Return a note if a numeric target with few values was read as classes but may be a count, or vice versa."""
     if column.kind != "number":
         return []
     if len(target.categories) > 2:

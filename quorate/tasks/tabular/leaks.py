@@ -1,7 +1,7 @@
-"""Finds predictors that give the outcome away, such as a column that is filled in after the event.
+"""Detects target leakage: predictors that give the outcome away, such as a column that is filled in after the event.
 
-A column is suspect if a rule on it alone removes nearly all errors of a constant guess. The rule is the most frequent
-class of each category or range, judged by leaving out one row at a time.
+A column is suspect if a rule on it alone removes nearly all errors of the majority-class baseline. The rule is the most
+frequent class of each category or range, judged by leave-one-out validation.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
 
 
 def _judge_classes(values: Floats, is_category: bool, y: Integers) -> str:
-    """Return why a column (n,) gives classes (n,) away; "" if it does not."""
+    """Return an explanation if a column (n,) alone predicts the class labels (n,) almost perfectly; else ""."""
     counts, is_missing = np.bincount(y), np.isnan(values)
     baseline = len(y) - int(counts.max())
     if baseline < _LEAST_ERRORS:
@@ -72,7 +72,7 @@ def _judge_classes(values: Floats, is_category: bool, y: Integers) -> str:
 
 
 def _count_errors(levels: Integers, y: Integers) -> int:
-    """Return the number of rows whose class is not the most frequent one among the other rows of their level."""
+    """Return the leave-one-out errors of predicting each row's class as the most frequent one at its level."""
     classes = int(y.max()) + 1
     table = np.bincount(levels * classes + y, minlength=(int(levels.max()) + 1) * classes).reshape(-1, classes)
     table.sort(axis=1)
@@ -80,7 +80,7 @@ def _count_errors(levels: Integers, y: Integers) -> int:
 
 
 def _find_cuts(values: Floats, y: Integers) -> Floats:
-    """Return the thresholds that best separate classes whose medians are neighbours, ascending."""
+    """Return ascending thresholds that best separate each pair of classes with adjacent medians."""
     order = np.argsort(values)
     values, y = values[order], y[order]
     classes = sorted(np.unique(y), key=lambda each: np.median(values[y == each]))
@@ -92,7 +92,7 @@ def _find_cuts(values: Floats, y: Integers) -> Floats:
 
 
 def _judge_numbers(values: Floats, is_category: bool, y: NDArray[np.float32]) -> str:
-    """Return why a column (n,) gives numbers (n,) away; "" if it does not."""
+    """Return an explanation if a column (n,) alone predicts the numeric targets (n,) almost perfectly; else ""."""
     is_known, target = ~np.isnan(values), y.astype(np.float64)
     if _correlate(is_known.astype(np.float64), target) >= _CORRELATION:
         return "whether it is missing tells the target"

@@ -26,7 +26,7 @@ TEST_SHARE = 0.2
 
 @dataclass(frozen=True)
 class Loaded:
-    """The data of a task.
+    """The split and encoded data of the task `table`.
 
     Args:
         stored_features: The features as the run's recipe holds them, which don't depend on the model.
@@ -37,7 +37,7 @@ class Loaded:
         without_target: The number of rows without a target, by owner.
         not_selected: The number of rows that don't meet the conditions, by owner.
         splitter: Makes further splits; None for old runs, and without data.
-        notes: What was assumed or left out; the last one is a summary.
+        notes: Remarks on what was assumed or left out; the last one is a summary.
     """
 
     stored_features: Sequence[Feature]
@@ -54,7 +54,7 @@ class Loaded:
 
 
 def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError) -> Loaded:
-    """Return the data of a machine that has no table, which only show the shapes."""
+    """Return placeholder data with the right shapes, for a machine that does not have the table."""
     width, dtype = sum(each.width for each in features[:-1]), torch.int64 if features[-1].categories else torch.float32
     (train, test), empty = absent(width, dtype, error), build_empty_records(len(features) - 1)
     return Loaded(features, _adapt_to_model(features, is_linear), train, test, (empty, empty), len(train))
@@ -76,9 +76,9 @@ def load_table(
     Args:
         rows: The selected rows of `file`.
         given: The recipe's features; empty if they follow from the data.
-        share: The recipe's `test`.
+        share: The fraction of the rows to hold out, from the recipe's `test`.
         seed: The seed of the splits; None for the recipe's.
-        is_linear: Whether numbers are not limited.
+        is_linear: Whether the model is linear, so that numbers are not clipped.
     """
     options, target = get_split_options(), given[-1] if given else fit_target(rows.columns, roles)
     tested = select_rows(source, test_file, roles, rows) if test_file else None
@@ -117,7 +117,7 @@ def load_table(
 
 
 def _adapt_to_model(features: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:
-    """Return the features without the limit on numbers if the model is linear."""
+    """Return the features with the clipping of numbers turned off if the model is linear."""
     if not is_linear:
         return features
     unlimited = (

@@ -11,7 +11,7 @@ from quorate.tasks.models import own_model
 
 
 class Scaled(nn.Module):
-    """The last layer of a model of numbers, (n, 1) -> (n,): from a scale of 1 to the target's unit."""
+    """The last layer of a regression model, (n, 1) -> (n,): maps standardized outputs to the target's unit."""
 
     def __init__(self, center: float, scale: float) -> None:
         super().__init__()

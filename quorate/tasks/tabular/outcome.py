@@ -51,10 +51,10 @@ def _score(name: str) -> int:
 
 
 def require_two_classes(target: Feature, setting: str) -> None:
-    """Refuse a setting that is about the event, unless the target has two classes.
+    """Raise unless the target has exactly two classes, as the named setting requires.
 
     Raises:
-        RecipeError: With what the target holds.
+        RecipeError: If the target is not binary.
     """
     if len(target.categories) != 2:
         found = f"has {len(target.categories)}" if target.categories else "holds numbers"
@@ -65,15 +65,18 @@ def require_two_classes(target: Feature, setting: str) -> None:
 
 
 def _find_class(target: Feature, name: str, setting: str) -> int:
+    """Return the index of the named class; raise `RecipeError` if the target has no such class."""
     place = places_of(pl.Series([name]), {each: place for place, each in enumerate(target.categories)}, -1)[0]
     if place < 0:
         known = ", ".join(f"`{each}`" for each in target.categories[:10])
-        raise RecipeError(f"`{setting}` names `{name}`, which is no class of `{target.name}`", f"its classes: {known}")
+        raise RecipeError(
+            f"`{setting}` names `{name}`, which is not a class of `{target.name}`", f"its classes: {known}"
+        )
     return int(place)
 
 
 def balance_classes(target: Feature, counts: Sequence[float]) -> dict[str, float]:
-    """Return the weights by which all classes count alike: rows / (classes * rows of the class), as in scikit-learn."""
+    """Return balanced class weights by name: rows / (classes * rows of the class), as in scikit-learn."""
     rows = [max(1.0, float(each)) for each in counts]
     return {name: sum(rows) / (len(rows) * each) for name, each in zip(target.categories, rows, strict=True)}
 

@@ -1,4 +1,4 @@
-"""Tells which rows of a table belong to one person, and warns of ids that repeat although the recipe has no `group`."""
+"""Determines which rows of a table belong to one person, and warns of repeated ids if the recipe has no `group`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SAMPLE = 10_000  # rows that show whether a column looks like ids
 
 
 def number_people(selections: Sequence[Selection], roles: Roles, by_owner: bool) -> tuple[Integers | None, list[str]]:
-    """Return a number for the person of each row of all selections, in the order of first appearance, and notes.
+    """Return a person id for each row of all selections, ordered by first appearance, and notes.
 
     People are the recipe's groups, or else those of a site's rule `person`. A row with a blank id is a person of its
     own. Without either, the numbers are None.
@@ -74,7 +74,7 @@ def number_people(selections: Sequence[Selection], roles: Roles, by_owner: bool)
 
 
 def _number_ids(text: pl.Series) -> Integers:
-    """Return the same number (n,) for all spellings of an id, and -1 for a blank one."""
+    """Map textual ids to integers (n,), equal for all spellings of an id, and -1 for a blank one."""
     numbers, spellings = {"": -1}, text.drop_nulls().unique()
     found = [numbers.setdefault(fold_person(each), len(numbers)) for each in spellings]
     if not found:
@@ -115,11 +115,12 @@ def _counts_rows(column: Column) -> bool:
 
 
 def _names_people(column: Column) -> bool:
+    """Return whether a column's name suggests that it identifies people, such as `patient_id`."""
     return _PERSON.fullmatch(re.sub(r"[\W_]", "", column.name.lower())) is not None
 
 
 def _count_suspicious_repeats(column: Column, target: Column) -> int:
-    """Return the number of repeats from which on a column deserves a warning; 0 if it does not look like ids."""
+    """Return how many repeated values in an id-like column trigger a warning; 0 if it does not look like ids."""
     if column.kind not in ("key", "number", "category"):
         return 0
     values = column.values.head(_SAMPLE).drop_nulls()

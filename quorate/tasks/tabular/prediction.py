@@ -1,4 +1,4 @@
-"""Reads new rows, for which a trained model of the task `table` predicts."""
+"""Reads new rows for prediction by a trained model of the task `table`."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ class TableReader:
         return found._replace(decision=self.decision, notes=notes)
 
     def _list_outsiders(self, read: Callable[..., Rows]) -> list[str]:
-        """Return a note on new rows that don't meet those of the training's conditions whose columns they have."""
+        """Return a note if new rows violate the `rows` conditions of the training, as far as they have those
+        columns.
+        """
         conditions = [each for each in self.roles.conditions if normal(each.column) != normal(self.roles.target)]
         if not conditions:
             return []
@@ -84,7 +86,7 @@ def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], role
 
     Args:
         read: A function that reads the rows, given the argument `needed` of `read_rows`.
-        roles: The columns that the recipe names. Its group is the key of the rows, and its time is none.
+        roles: The columns that the recipe names. Its `group` column is the rows' key, and its `time` column never is.
     """
     needed: dict[str, Kind | None] = {each.name: each.kind for each in features}
     for each in features if is_old_reading() else features[-1:]:  # classes may be numbers, in any of their forms
@@ -98,12 +100,13 @@ def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], role
         y, known = targets(rows.columns, features[-1])
         y = y if len(known) == len(rows) else None
         if 0 < len(known) < len(rows):
-            notes.append(f"no measures: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
+            notes.append(f"no metrics: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
     classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
     keys = own_keys(rows.columns, needed) if roles is None else _find_keys(rows.columns, list(needed), roles)
     return NewRows(x, y, *keys, classes, logits=classes is not None, notes=notes)
 
 
 def _find_keys(columns: ByName[Column], used: list[str], roles: Roles) -> tuple[str, list[str]]:
+    """Return the name and values of the column that identifies new rows, preferring the recipe's `group`."""
     others = [roles.time] if roles.time else []
     return own_keys(columns, [*used, *others, *(each.column for each in roles.conditions)], roles.group)

@@ -1,4 +1,4 @@
-"""The task `table` as the program `regression` uses it: its model predicts what the regression does."""
+"""Adapts the task `table` to the program `regression`, so that its model makes the regression's predictions."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class RegressionReader(TableReader):
         return found if self.has_classes else found._replace(classes=None, logits=False, decision=None)
 
     def _describe_missing(self, x: Tensor) -> list[str]:
-        """Return a note on each column with missing values, unless the table's reader has one."""
+        """Return a note on each predictor whose missing values were imputed, unless `TableReader` already notes it."""
         notes, predictors = list[str](), self.features[:-1]
         for feature, inputs in zip(predictors, x.split([each.width for each in predictors], dim=1), strict=True):
             if feature.kind == "category":
@@ -68,11 +68,11 @@ class RegressionReader(TableReader):
 
 
 def adapt_task(task: Task, family: str, notes: Sequence[str]) -> Task:
-    """Return a table's task with the model of a regression; the table's own is that of most linear and logistic ones.
+    """Return a table's task with the model for a regression family; most linear and logistic ones keep the table's own.
 
     Args:
         task: A task `table` with a linear model.
-        notes: What `predict` and `serve` say about their predictions.
+        notes: The notes that `predict` and `serve` show with their predictions.
     """
     reader = task.read_rows
     assert isinstance(reader, TableReader)

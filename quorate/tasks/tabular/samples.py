@@ -22,7 +22,9 @@ from quorate.tasks.tabular.selection import Roles, Source, select_rows
 from quorate.tasks.tabular.splitting import Part
 
 KEPT_CELLS = 1 << 20
-"""The size of a table up to which its records hold the predictors; those of a larger one are read again if needed."""
+"""The number of cells up to which a table's records keep the predictors in memory; larger tables are re-read on
+demand.
+"""
 
 
 def build_schema(features: Sequence[Feature], roles: Roles, event: int | None, threshold: float) -> Schema:
@@ -53,7 +55,7 @@ class RecordBuilder:
     """Builds the records of rows that were read from some files.
 
     Args:
-        first_person: The number that is added to the positions of rows if each row is a person of its own.
+        first_person: The offset added to row positions to form person ids, if each row is a different person.
     """
 
     source: Source
@@ -82,6 +84,7 @@ class RecordBuilder:
         return original_values(columns[self.features[-1].name], self.features[-1])[rows]
 
     def _read_values(self, columns: ByName[Column], rows: Integers) -> Floats:
+        """Return the predictors of the given rows in their original units, (rows, predictors)."""
         predictors, positions = self.features[:-1], pl.Series(rows)
         what = f"{len(rows):,} rows of {len(predictors):,} predictors"
         limits.require_memory(what, 8 * len(rows) * len(predictors), "list fewer columns in `predictors`")

@@ -50,7 +50,7 @@ class Roles:
         self.require_predictors(self.predictors, "predictors")
 
     def require_predictors(self, names: Sequence[str], setting: str) -> None:
-        """Refuse predictors that have another role.
+        """Raise if any of the predictor names also has another role, such as target or group.
 
         Raises:
             RecipeError: With the column and its role.
@@ -71,7 +71,7 @@ class Roles:
 
 
 def is_person_of_site(name: str) -> bool:
-    """Return whether a site's rules tell people apart by this column. The origins of rows then take its place."""
+    """Return whether this is the site's `person` column, whose values are only available as the rows' origins."""
     gate = get_gate()
     return gate is not None and bool(name) and normal(name) == normal(gate.rules.person)
 
@@ -94,7 +94,7 @@ class Source:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Read cells by the rules of the run's version while the context lasts."""
+        """Within the context, read tables by the rules of the Quorate version with which the run began."""
         with use_old_reading(self.old_reading), use_split_options(get_split_options()._replace(is_old=self.is_old)):
             yield
 
@@ -105,10 +105,10 @@ class Selection:
 
     Args:
         columns: Their columns.
-        owner: The number (n,) of each row's owner, or else of its file.
+        owner: The index (n,) of each row's owner, or else of its file.
         owner_names: The names of the owners, which are numbered from 1; empty if files are the owners.
-        not_selected: The number of other rows, by owner.
-        notes: What was assumed or left out.
+        not_selected: The number of rows that failed the conditions, by owner.
+        notes: Remarks on what was assumed or left out.
     """
 
     columns: ByName[Column]
@@ -210,7 +210,9 @@ def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, li
 
 
 def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
-    """Refuse listed predictors that no model can use, and times that are no numbers from 0 on."""
+    """Raise `DataError` if a listed predictor has an unusable kind, or `time` is not a column of non-negative
+    numbers.
+    """
     for column in (columns[name] for name in roles.predictors):
         if column.kind in ("text", "key", "ignore") and not column.is_empty:
             raise DataError(
@@ -227,6 +229,6 @@ def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
         )
     if negative := int((time.values < 0).sum()):
         raise DataError(
-            f"`time` can't be negative, but `{time.name}` is in {negative:,} rows",
+            f"`time` can't be negative, but `{time.name}` is negative in {negative:,} rows",
             "correct them, or " + to_write('missing = ["-1"]', time.name, "site.toml"),
         )

@@ -18,12 +18,12 @@ from quorate.tasks.tabular.selection import Roles, Selection
 
 @dataclass(frozen=True)
 class Part:
-    """Some rows of a selection.
+    """A subset of a selection's rows, with their targets.
 
     Args:
         rows: Their positions (n,) in the selection, ascending.
         y: Their targets (n,), as the model's loss takes them.
-        person: The numbers (n,) of their people; None if each row is one.
+        person: The person id (n,) of each row; None if each row is a different person.
     """
 
     selection: Selection
@@ -40,7 +40,7 @@ class Part:
 def find_parts(
     rows: Selection, tested: Selection | None, roles: Roles, target: Feature, separate_owners: bool, is_old: bool
 ) -> tuple[Part, Part | None, list[str]]:
-    """Return the rows of `file` that have a target, those of `test_file` whose people are not in `file`, and notes.
+    """Return the labelled rows of `file`, the labelled rows of `test_file` whose people are not in `file`, and notes.
 
     Args:
         separate_owners: See `SplitOptions`.
@@ -68,20 +68,21 @@ def find_parts(
         return whole, test, notes
     if is_known.all():
         raise DataError(
-            "all rows of `test_file` are of groups that `file` has, too",
-            "test on other people; if they are others, give them other ids",
+            "all rows of `test_file` belong to groups that are also in `file`",
+            "test on other people; if these are different people, give them different ids",
         )
     notes.append(f"left out {int(is_known.sum()):,} of {len(is_known):,} test rows, whose groups are in `file`, too")
     return whole, test.select(np.flatnonzero(~is_known)), notes
 
 
 def _find_known(rows: Selection, target: Feature, person: Integers | None) -> Part:
+    """Return the selection's rows that have a target value, as a `Part`."""
     y, known = targets(rows.columns, target)
     return Part(rows, known.numpy(), y, None if person is None else person[known.numpy()])
 
 
 def split_part(whole: Part, share: float, splitter: Splitter | None) -> tuple[Part, Part]:
-    """Return the training and the test rows.
+    """Split rows into training and test rows, holding out the fraction `share`.
 
     Args:
         splitter: None for the split of old runs, which depends only on the number of rows.

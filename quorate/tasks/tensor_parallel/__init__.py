@@ -1,4 +1,4 @@
-"""Tensor parallelism: several workers hold a share of a layer each, and the sum of their outputs is the layer's output.
+"""Tensor parallelism: each worker holds a shard (a `Share`) of a layer, and their outputs sum to the layer's output.
 
 `nn.Linear`, alone or in pairs with elementwise functions between, and `nn.Embedding` are divided as they are. A unit of
 one's own says what a share of it is by a method `keep_share`:
@@ -40,11 +40,11 @@ from quorate.core.errors import RecipeError
 
 
 class Share(NamedTuple):
-    """Which share of each layer a worker holds.
+    """Identifies the shard of each layer that a tensor-parallel worker holds.
 
     Args:
-        rank: the worker's number among those that divide the layers.
-        weights: of the shares of all these workers, e.g. (2, 1) if the first one is twice as fast.
+        rank: the worker's index among the workers that divide the layers.
+        weights: the relative shard sizes of all these workers, e.g. (2, 1) if the first one is twice as fast.
     """
 
     rank: int
@@ -52,23 +52,23 @@ class Share(NamedTuple):
 
     @property
     def is_first(self) -> bool:
-        """Whether this worker adds what occurs once in the sum of all outputs, such as a bias."""
+        """Whether this worker adds the terms that must occur only once in the summed output, such as a bias."""
         return self.rank == 0
 
     def of(self, count: int) -> range:
-        """Return this worker's share of so many equal things, such as hidden units or heads, by their numbers."""
+        """Return the range of indices that this worker holds among `count` items, such as hidden units or heads."""
         total = sum(self.weights)
         ends = [0, *(int(count * each / total + 0.5) for each in accumulate(self.weights))]
         return range(ends[self.rank], ends[self.rank + 1])
 
 
 class Entries(NamedTuple):
-    """The entries of a parameter that a worker keeps.
+    """The slices of a parameter that a worker keeps.
 
     Args:
         dim: the dimension that is divided.
-        ranges: (start, stop) of the entries along it, in their order.
-        length: of the whole dimension.
+        ranges: (start, stop) of each kept slice along that dimension, in order.
+        length: the size of that dimension in the whole parameter.
     """
 
     dim: int
@@ -81,11 +81,13 @@ class Divisible(Protocol):
     """A unit of a model that several workers can divide."""
 
     def keep_share(self, share: Share) -> None:
-        """Keep only a share of this module's parameters; the outputs of all shares add up to that of the whole."""
+        """Keep only this worker's shard of the module's parameters; the outputs of all shards sum to the whole
+        output.
+        """
 
 
 def keep(parameter: Tensor, dim: int, *ranges: range) -> nn.Parameter:
-    """Return some entries of a parameter along a dimension, as a parameter that knows which they are."""
+    """Return a new parameter with the given index ranges along `dim`, tagged with an `Entries` that records them."""
     held = torch.cat([parameter.detach().narrow(dim, each.start, len(each)) for each in ranges], dim)
     kept = nn.Parameter(held, requires_grad=parameter.requires_grad)
     spans = tuple((each.start, each.stop) for each in ranges)
@@ -94,12 +96,12 @@ def keep(parameter: Tensor, dim: int, *ranges: range) -> nn.Parameter:
 
 
 def entries_of(parameter: Tensor) -> Entries | None:
-    """Return which entries of a whole parameter one holds; None if it is whole."""
+    """Return which slices of the whole parameter a sharded parameter holds; None if it is not sharded."""
     return getattr(parameter, "entries", None)
 
 
 def keep_outputs(layer: nn.Linear, *ranges: range) -> None:
-    """Let a linear layer compute only some of its outputs; a layer with the same `keep_inputs` follows."""
+    """Shard a linear layer in place to the given output ranges; the next layer needs the matching `keep_inputs`."""
     layer.weight = keep(layer.weight, 0, *ranges)
     if layer.bias is not None:
         layer.bias = keep(layer.bias, 0, *ranges)
@@ -107,7 +109,7 @@ def keep_outputs(layer: nn.Linear, *ranges: range) -> None:
 
 
 def keep_inputs(layer: nn.Linear, share: Share, *ranges: range) -> None:
-    """Let a linear layer take only some of its inputs; the first worker adds the bias."""
+    """Shard a linear layer in place to the given input ranges; only the first worker keeps the bias."""
     layer.weight = keep(layer.weight, 1, *ranges)
     if not share.is_first:
         layer.bias = None  # type: ignore[assignment]
@@ -115,14 +117,14 @@ def keep_inputs(layer: nn.Linear, share: Share, *ranges: range) -> None:
 
 
 def require_summands(unit: nn.Module, x: Tensor, weights: tuple[float, ...] = (2, 1), tolerance: float = 1e-4) -> None:
-    """Check that the outputs of all shares of a unit add up to its own, for tests of one's own units.
+    """Check that the outputs of all shards of a unit sum to the whole unit's output; for testing your own units.
 
     Args:
         x: an input.
         tolerance: largest difference, relative to the largest output.
 
     Raises:
-        RecipeError: if they don't.
+        RecipeError: if the sum differs by more than the tolerance.
     """
     unit = copy.deepcopy(unit).eval()
     with torch.no_grad():
@@ -135,6 +137,6 @@ def require_summands(unit: nn.Module, x: Tensor, weights: tuple[float, ...] = (2
     if not found <= tolerance:
         raise RecipeError(
             f"the outputs of the shares of `{type(unit).__name__}` do not add up to its output: they differ by"
-            f" {found:.2g} of the largest number",
+            f" {found:.2g} relative to the largest output",
             "let only the first worker add what occurs once, such as a bias: `if share.is_first`",
         )

@@ -12,7 +12,7 @@ from quorate.tasks.tensor_parallel.layers import kept_by_dropout
 
 
 class HeadsOfAttention(nn.Module):
-    """Some heads of an `nn.MultiheadAttention`, to be called like it; it returns no attention weights.
+    """One worker's heads of an `nn.MultiheadAttention`, with the same call signature; it returns no attention weights.
 
     Raises:
         RecipeError: if keys or values have another width, or biases or zeros are added to them.
@@ -68,7 +68,9 @@ class HeadsOfAttention(nn.Module):
         return output if self.batch_first else output.transpose(0, 1), None
 
     def _mask(self, padding: Tensor | None, mask: Tensor | None, like: Tensor) -> Tensor | None:
-        """Return what is added to the scores of this worker's heads, (n or 1, heads or 1, length, length)."""
+        """Merge padding and attention masks into an additive mask for this worker's heads, (n or 1, heads or 1, length,
+        length).
+        """
         found = None
         if mask is not None:
             found = _added(mask, like)
@@ -85,13 +87,13 @@ class HeadsOfAttention(nn.Module):
 def attention_of_heads(
     query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, dropout: float, heads: int, mine: range
 ) -> Tensor:
-    """Return the attention of some heads, (n, heads, length, width), with the random numbers of all heads.
+    """Compute attention for a subset of heads, (n, heads, length, width), with the dropout mask of the whole layer.
 
     Args:
-        mask: added to the scores.
-        dropout: the share of attention weights that are set to 0.
-        heads: of the whole layer.
-        mine: the numbers of those that are given.
+        mask: an additive mask for the attention scores.
+        dropout: the dropout probability of the attention weights.
+        heads: number of heads of the whole layer.
+        mine: the indices of the heads that are given.
     """
     if not dropout:
         return functional.scaled_dot_product_attention(query, key, value, attn_mask=mask)
@@ -103,7 +105,7 @@ def attention_of_heads(
 
 
 def _added(mask: Tensor, like: Tensor) -> Tensor:
-    """Return a mask as numbers that are added to scores; where a mask of torch is true, there is no attention."""
+    """Convert a mask to additive form in the dtype of `like`; True in a boolean mask becomes -inf."""
     if mask.dtype != torch.bool:
         return mask.to(like.dtype)
     return torch.zeros_like(mask, dtype=like.dtype).masked_fill_(mask, float("-inf"))

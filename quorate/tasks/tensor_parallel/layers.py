@@ -1,4 +1,4 @@
-"""Shares of single layers: each computes some entries of the output, or adds zeros where another worker does."""
+"""Shards of single layers: each computes part of the output, and outputs zeros where another worker computes it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from quorate.tasks.tensor_parallel import Share, keep
 
 
 class OutputsOfLinear(nn.Module):
-    """Some outputs of a linear layer, with zeros for the others; so heads are divided by classes."""
+    """A linear layer's shard that computes some output features and zeros for the rest, e.g. to divide a head by
+    class.
+    """
 
     def __init__(self, layer: nn.Linear, share: Share) -> None:
         super().__init__()
@@ -20,12 +22,12 @@ class OutputsOfLinear(nn.Module):
         self.bias = None if layer.bias is None else keep(layer.bias, 0, mine)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return (..., outputs)."""
+        """Return the full-width output (..., outputs), with zeros outside this worker's shard."""
         return functional.pad(functional.linear(x, self.weight, self.bias), (self.start, self.outputs - self.stop))
 
 
 class RowsOfEmbedding(nn.Module):
-    """Some vectors of an embedding, with zeros for the others."""
+    """An embedding's shard that holds some rows, and returns zeros for all other indices."""
 
     def __init__(self, layer: nn.Embedding, share: Share) -> None:
         super().__init__()
@@ -34,7 +36,7 @@ class RowsOfEmbedding(nn.Module):
         self.weight = keep(layer.weight, 0, mine)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return (..., width)."""
+        """Return the vectors (..., width) of the indices in this shard, and zeros for the others."""
         inside = (x >= self.start) & (x < self.stop)
         own = self.padding is not None and self.start <= self.padding < self.stop
         padding = self.padding - self.start if own and self.padding is not None else None
@@ -43,11 +45,11 @@ class RowsOfEmbedding(nn.Module):
 
 
 class DropoutOfShare(nn.Module):
-    """Dropout of some entries of the last dimension, with the random numbers of all: the result is that of one worker.
+    """Dropout on a shard of the last dimension, using the full layer's random mask so that results match one worker's.
 
     Args:
-        width: of the whole dimension.
-        mine: the entries of this worker.
+        width: size of the whole last dimension.
+        mine: the indices in that dimension that this worker holds.
     """
 
     def __init__(self, dropout: nn.Dropout, width: int, mine: range) -> None:
@@ -55,13 +57,13 @@ class DropoutOfShare(nn.Module):
         self.p, self.width, self.mine = dropout.p, width, mine
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return (..., entries of this worker)."""
+        """Apply this worker's slice of the full dropout mask to x (..., shard width)."""
         if not self.training or not self.p:
             return x
         return x * kept_by_dropout(self.p, (*x.shape[:-1], self.width), x)[..., self.mine.start : self.mine.stop]
 
 
 def kept_by_dropout(p: float, shape: tuple[int, ...], like: Tensor) -> Tensor:
-    """Return the factors of dropout, with the random numbers that `nn.Dropout` draws for a tensor of a shape."""
+    """Draw the scaled dropout mask that `nn.Dropout` would draw for a tensor of this shape."""
     kept = torch.empty(shape, dtype=like.dtype, device=like.device).bernoulli_(1 - p)
     return kept if p == 1 else kept.div_(1 - p)

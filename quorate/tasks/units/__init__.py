@@ -1,4 +1,4 @@
-"""A model that is given as units in their order, so that a worker can build some of them and not the others."""
+"""Models defined as an ordered sequence of units, so that a worker can build only the units that it needs."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ from quorate.core.prng import Rand
 
 @dataclass(frozen=True)
 class Units:
-    """Builders of a model's units: each takes the output of the one before. Called, it builds the whole model.
+    """Builders of a model's units, each of which takes the previous unit's output. Calling it builds the whole model.
 
     The initial parameters of a unit follow from torch's seed and the unit's name, not from the units built before.
 
     Args:
-        builders: by the unit's name, in the order of the model. A name may have dots, as in a state dict.
-        tied: parameters that are those of an earlier unit, with names as in a state dict, e.g. {"head.weight":
+        builders: the function that builds each unit, by unit name, in the model's order. A name may have dots, as in a
+            state dict.
+        tied: parameters tied to those of an earlier unit, with names as in a state dict, e.g. {"head.weight":
             "embedding.weight"}.
     """
 
@@ -41,7 +42,7 @@ class Units:
         return model
 
     def build(self, names: Collection[str]) -> dict[str, nn.Module]:
-        """Build some units, without tying their parameters."""
+        """Build the named units, each with its own seed, without tying their parameters."""
         seed, found = Rand(torch.initial_seed()), dict[str, nn.Module]()
         with preserved("cpu"):
             for name in names:
@@ -65,21 +66,21 @@ class Chain(nn.Module):
 
 
 class FoundUnits(Protocol):
-    """The units of a model that is no sequence of layers. They name layers and parameters as the model does."""
+    """The units found in a model that is not a plain sequence of layers; they keep the model's parameter names."""
 
     @property
     def names(self) -> Sequence[str]:
         """The names of the units, in their order."""
 
     def unit(self, model: nn.Module, name: str) -> nn.Module:
-        """Return a unit, which shares the layers of the whole model or of a `part`."""
+        """Return the named unit as a module that shares its layers with `model`, the whole model or a `part`."""
 
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
         """Return the layers and parameters that some units use."""
 
 
 def named(units: Mapping[str, nn.Module]) -> Chain:
-    """Return a module that holds units under their names, which may have dots, and applies them in order."""
+    """Return a `Chain` that holds the units under their names, which may have dots, and applies them in order."""
     chain = Chain(units)
     for name, unit in units.items():
         *path, last = name.split(".")
@@ -93,7 +94,7 @@ def named(units: Mapping[str, nn.Module]) -> Chain:
 
 
 def tie(model: nn.Module, alias: str, original: str) -> None:
-    """Let a model use one parameter in two places.
+    """Tie two parameters: make the model's parameter `alias` the same object as `original`.
 
     Raises:
         RecipeError: if there is no such parameter, or they differ in shape.

@@ -1,4 +1,4 @@
-"""Tables whose columns lie with several parties: each has other columns of the same rows, and one has the labels.
+"""Vertically partitioned tables: each party has different columns of the same rows, and one has the labels.
 
 The first party has the labels. If the rows carry keys, each table has an order of its own, and rows that others lack.
 """
@@ -39,8 +39,8 @@ class PartyTable:
     Args:
         x: (n, inputs), float32, or columns that are encoded where they are needed.
         y: (n,), the labels; None: another party has them.
-        keys: of the rows, each another one; None: the tables of all parties have the same rows in the same order.
-        origins: (n, 1), of the rows, at a site; see `quorate.tasks.data_gate.people`.
+        keys: the unique key of each row; None: the tables of all parties have the same rows in the same order.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
     """
 
     x: Inputs
@@ -53,10 +53,10 @@ class PartyTables:
     """The tables of all parties, each of which is read when it is first needed.
 
     Args:
-        names: of the parties, the one with the labels first.
-        read: returns the table of a party.
+        names: the names of the parties, starting with the one that has the labels.
+        read: function that reads a party's table.
         here: the parties whose tables this machine has; None: all.
-        test: share of the common rows that is kept for the evaluation.
+        test: the fraction of the common rows that is held out for evaluation.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class PartyTables:
 
     @cached_property
     def _common(self) -> list[Tensor]:
-        """The places, in each table, of the rows that all parties have, in ascending order of keys."""
+        """For each table, the indices of the rows that all parties have, in ascending order of keys."""
         tables = [self[name] for name in self.names]
         rows = common_rows([table.keys for table in tables], len(tables[0].x))
         if not len(rows[0]):
@@ -107,7 +107,7 @@ class PartyTables:
         return next((each for each in found if each is not None), None)
 
     def inputs(self, rows: Tensor) -> Tensor:
-        """Return the inputs (b, all inputs) of some of the rows that all parties have.
+        """Return the concatenated inputs (b, all inputs) of all parties, for the given indices into the common rows.
 
         Raises:
             DataError: see `y`.
@@ -122,7 +122,9 @@ class PartyTables:
         return self.inputs(torch.arange(len(self.y))), self.y
 
     def question_matches(self, name: str, common: int) -> None:
-        """Warn if few keys of a party are among the `common` ones of all: maybe others write them in another way."""
+        """Warn if the `common` rows are under half of a party's rows, which suggests that keys are spelled
+        differently.
+        """
         keys = self[name].keys or ()
         if common >= _USUAL_SHARE * len(keys):
             return
@@ -134,7 +136,7 @@ class PartyTables:
         warnings.warn(QuorateWarning(text), stacklevel=2)
 
     def require_all(self) -> None:
-        """Refuse tables of which this machine lacks some, for a run of all parties on it.
+        """Raise unless this machine has the tables of all parties.
 
         Raises:
             DataError: naming the missing file.
@@ -144,7 +146,7 @@ class PartyTables:
                 _ = self[name]
 
     def rows(self, part: Literal["train", "test"], count: int) -> Tensor:
-        """Return the places, among so many common rows, of those for training or for the evaluation.
+        """Return the indices of the training or test rows among `count` common rows.
 
         They do not depend on a run's seed, so that all runs are evaluated on the same rows.
         """
@@ -154,11 +156,11 @@ class PartyTables:
 
 
 class PartyData(Data):
-    """The rows for training or for the evaluation, as one table wherever a machine has the tables of all parties.
+    """The training or test rows of vertically partitioned data, joined if this machine has all parties' tables.
 
     Args:
-        tables: of the parties.
-        part: which rows.
+        tables: the tables of the parties.
+        part: "train" or "test".
     """
 
     in_memory: ClassVar[bool] = True
@@ -179,10 +181,11 @@ class PartyData(Data):
 
     @property
     def _is_whole(self) -> bool:
+        """Whether this machine has the tables of all parties."""
         return self.tables.here == self.tables.names
 
     def __len__(self) -> int:
-        """Return the number of rows; if other machines have some tables, that before the keys are matched."""
+        """Return the number of rows; if some tables are on other machines, the number before keys are matched."""
         return len(self._rows) if self._is_whole else len(self.tables.rows(self.part, len(self._first.x)))
 
     @property
@@ -191,7 +194,7 @@ class PartyData(Data):
 
     @cached_property
     def _rows(self) -> Tensor:
-        """The places of these rows among those that all parties have."""
+        """The indices of these rows among the rows that all parties have."""
         return self.tables.rows(self.part, len(self.tables.y))
 
     @cached_property
@@ -219,7 +222,7 @@ class PartyData(Data):
             yield self.tables.inputs(rows), y
 
     def require_all(self) -> None:
-        """Refuse tables of which this machine lacks some; see `Data.require_all`."""
+        """Raise unless this machine has the tables of all parties; see `Data.require_all`."""
         self.tables.require_all()
 
     def to(self, device: torch.device | str) -> Data:
@@ -227,7 +230,7 @@ class PartyData(Data):
         return self if torch.device(device).type == "cpu" else super().to(device)
 
     def digest(self) -> str | None:
-        """Return a digest by which changed data are noticed; None if other machines have some tables."""
+        """Return a hash of the data, used to detect changes; None if some tables are on other machines."""
         if not self._is_whole:
             return None
         (inputs,) = self.tables.inputs(self._rows[:1]).shape[1:]
@@ -236,11 +239,11 @@ class PartyData(Data):
 
 
 def common_rows(keys: Sequence[Sequence[str] | None], count: int) -> list[Tensor]:
-    """Return the places, in each table, of the rows that all have: in ascending order of keys.
+    """Return, for each table, the indices of the rows whose keys all tables have, in ascending order of keys.
 
     Args:
-        keys: of each table; None: all tables have the same rows.
-        count: of the rows, for tables without keys.
+        keys: the keys of each table; None if all tables have the same rows.
+        count: the number of rows, used for tables without keys.
     """
     given = [each for each in keys if each is not None]
     if len(given) < len(keys):
@@ -253,23 +256,24 @@ def common_rows(keys: Sequence[Sequence[str] | None], count: int) -> list[Tensor
 
 
 def no_common_rows(names: Sequence[str]) -> DataError:
-    """Return the error for tables without a common key."""
+    """Return the `DataError` for tables that have no key in common."""
     return DataError(
         f"no key is in the tables of all parties: {', '.join(names)}",
-        "do all parties write them alike? Keys are compared as text, so that `0012` is not `12`, nor `AB` `ab`",
+        "do all parties spell the keys the same way? Keys are compared as text, so `0012` is not `12`, and `AB` is not"
+        " `ab`",
     )
 
 
 class PartyModel(nn.Module):
-    """A model with layers for each party, and a top model that takes their joined outputs.
+    """A model with bottom layers for each party, and a top model that takes their concatenated outputs.
 
     Args:
-        parts: by party, the number of its inputs and its layers, (n, inputs) -> (n, outputs); None for a party that has
-            the labels only.
+        parts: each party's number of inputs and its layers, (n, inputs) -> (n, outputs), by party name; None for a
+            party that has the labels only.
         top: (n, outputs of all parties) -> the model's outputs.
 
     Raises:
-        RecipeError: if a party can't have its name, or another than the first has no layers.
+        RecipeError: if a party's name is not allowed, or a party other than the first has no layers.
     """
 
     def __init__(self, parts: Mapping[str, tuple[int, nn.Module] | None], top: nn.Module) -> None:
@@ -284,7 +288,7 @@ class PartyModel(nn.Module):
             except KeyError as error:
                 raise RecipeError(f"a party can't be called `{name}`", f'"{name.replace(".", "_")}_1"') from error
         if TOP in parts:
-            raise RecipeError(f"a party can't be called `{TOP}`, as the layers above those of all parties", '"top_1"')
+            raise RecipeError(f"a party can't be called `{TOP}`, which is the name of the shared top layers", '"top_1"')
         self.add_module(TOP, top)
 
     def forward(self, x: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Encoded columns in little memory: for each cell, its bin and the share of it, instead of an entry for each bin."""
+"""A compact form of binned columns: each cell stores only its bin and that bin's value, not a value for every bin."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class BinnedColumns:
-    """The inputs (n, columns * bins) of a party; see `quorate.tasks.vertical.encoding`.
+    """A party's inputs (n, columns * bins) in compact form; see `quorate.tasks.vertical.encoding`.
 
     Args:
         place: (n, columns), int16: the bin of each cell; -1 for a missing one.
-        share: (n, columns), float32: the entry of that bin.
-        filled: (columns,): whether the entries of the bins below are 1, as of a number, or 0.
-        bins: of each column.
+        share: (n, columns), float32: the input value in that bin.
+        filled: (columns,): whether the bins below it are 1, as for numbers, or 0, as for one-hot texts.
+        bins: number of bins per column.
     """
 
     place: Tensor
@@ -27,7 +27,7 @@ class BinnedColumns:
 
     @classmethod
     def of(cls, columns: Sequence[tuple[Tensor, Tensor, bool]], rows: int, bins: int) -> BinnedColumns:
-        """Join columns of so many rows, each given as place (n,), share (n,) and `filled`."""
+        """Stack encoded columns of `rows` rows, each given as (`place` (n,), `share` (n,), `filled`)."""
         place, share = torch.empty(rows, len(columns), dtype=torch.int16), torch.empty(rows, len(columns))
         for number, (own, part, _) in enumerate(columns):
             place[:, number], share[:, number] = own, part
@@ -35,21 +35,21 @@ class BinnedColumns:
 
     @property
     def shape(self) -> torch.Size:
-        """That of the inputs."""
+        """The shape of the expanded inputs, (n, columns * bins)."""
         return torch.Size((len(self.place), self.place.shape[1] * self.bins))
 
     def __len__(self) -> int:
         return len(self.place)
 
     def __getitem__(self, rows: Tensor | slice) -> Tensor:
-        """Return the inputs (b, columns * bins) of some rows."""
+        """Expand the selected rows to dense inputs (b, columns * bins)."""
         place, share = self.place[rows][..., None], self.share[rows][..., None]
         steps = torch.arange(self.bins, dtype=place.dtype, device=place.device)
         below = (steps < place) & self.filled[:, None]
         return torch.where(steps == place, share, below.to(share.dtype)).flatten(1)
 
     def part(self, rows: Tensor) -> BinnedColumns:
-        """Return some rows, as little as they are here."""
+        """Return the selected rows, still in compact form."""
         return BinnedColumns(self.place[rows], self.share[rows], self.filled, self.bins)
 
     def to(self, device: torch.device | str) -> BinnedColumns:
@@ -57,7 +57,7 @@ class BinnedColumns:
         return BinnedColumns(self.place.to(device), self.share.to(device), self.filled.to(device), self.bins)
 
     def split(self, size: int) -> Iterator[Tensor]:
-        """Yield the inputs of so many rows at a time."""
+        """Yield the dense inputs in chunks of `size` rows."""
         for first in range(0, len(self), size):
             yield self[first : first + size]
 
@@ -66,5 +66,5 @@ Inputs = Tensor | BinnedColumns
 
 
 def rows_of(inputs: Inputs, rows: Tensor) -> Inputs:
-    """Return some rows in the form in which they are given."""
+    """Return the selected rows of dense or binned inputs, in the same form."""
     return inputs[rows] if isinstance(inputs, Tensor) else inputs.part(rows)

@@ -1,4 +1,4 @@
-"""Columns of a table as inputs of a model, so many entries for each column, whatever it holds.
+"""Encodes table columns as model inputs, with the same number of inputs for each column, whatever its kind.
 
 So the shape of the model follows from the names of the columns. A number is encoded piecewise linearly: its range is
 divided into bins, and entry t is the share of bin t that lies below the number. A text is one-hot: the most frequent
@@ -31,14 +31,14 @@ from quorate.tasks.vertical.binned import BinnedColumns
 
 @dataclass(frozen=True)
 class Encoding:
-    """How a column is encoded, whatever rows it has.
+    """A column's fitted encoding, which can be applied to any rows.
 
     Args:
-        bins: entries of a cell.
+        bins: number of inputs per cell.
         kind: what the column holds.
-        edges: of the bins of numbers, ascending; None: the column holds texts, or nothing.
-        entries: of the frequent texts.
-        others: the entry of all other texts; None: the column had no others.
+        edges: the ascending bin edges of a numeric column; None if the column holds texts, or nothing.
+        entries: the one-hot index of each frequent text.
+        others: the one-hot index shared by all other texts; None if the column had no others.
     """
 
     bins: int
@@ -49,11 +49,11 @@ class Encoding:
 
     @property
     def kind_of_new_rows(self) -> Kind | None:
-        """What new rows have to hold; None: it is decided by their cells, as version 0.3 did for categories."""
+        """The kind as which new rows are read; None: inferred from their cells, as version 0.3 did for categories."""
         return None if self.kind == "category" and is_old_reading() else "text" if self.kind == "key" else self.kind
 
     def __call__(self, column: Column) -> tuple[Tensor, Tensor, bool]:
-        """Return a column for `BinnedColumns.of`."""
+        """Encode a column as (bin indices, bin values, filled) for `BinnedColumns.from_columns`."""
         if self.edges is None:
             texts = as_text(column.with_categories(self.entries) if self.kind == "category" else column)
             if self.kind == "category":
@@ -74,7 +74,7 @@ class Encoding:
 
 
 def encoding_of(column: Column, bins: int) -> Encoding:
-    """Return how a column is encoded, from all rows of the party's own table."""
+    """Fit a column's encoding, i.e. its bin edges or frequent texts, on all rows of the party's own table."""
     present = column.values.drop_nulls()
     if column.kind in ("number", "date"):
         ordered = _tensor(present).unique()
@@ -89,12 +89,12 @@ def encoding_of(column: Column, bins: int) -> Encoding:
 
 
 def encoded(path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool) -> Tensor:
-    """Return cells as (n, bins), float32, encoded as a column of their own.
+    """Parse a column of text cells, fit an encoding on it, and return the encoded inputs (n, bins), float32.
 
     Args:
-        path: of the file, for errors.
-        lines: the number of each row's line.
-        is_text: numbers are codes, too.
+        path: the file's path, for error messages.
+        lines: the line number of each row.
+        is_text: whether to treat numbers as categorical codes.
     """
     text = pl.Series(column, cells, dtype=pl.String).str.strip_chars()
     text = text.set(text.str.contains(MISSING), None)

@@ -1,1 +1,1 @@
-"""How image files become the inputs of a model: decoding, one scale for deep images, and the model's processor."""
+"""Turns image files into model inputs: decoding, a common scale for high-bit-depth images, and preprocessing."""

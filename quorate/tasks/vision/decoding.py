@@ -21,7 +21,7 @@ from quorate.core.errors import DataError, QuorateError
 
 T = TypeVar("T")
 UNSUPPORTED = "unsupported"
-"""Why a TIFF file is left out that Pillow can't decode at its depth."""
+"""The reason given for leaving out a TIFF file that Pillow can't decode at its bit depth."""
 _LARGE = 1 << 24  # pixels, above which images are decoded one at a time
 _ONE_AT_A_TIME = threading.Lock()
 _BITS, _PHOTOMETRIC, _PLANAR, _SAMPLE_FORMAT = 258, 262, 284, 339  # tags of TIFF 6.0
@@ -31,14 +31,14 @@ _NATIVE = {"F;32BF": "F;32NF", "I;16BS": "I;16NS", "I;32BS": "I;32NS"}
 
 
 class Unusable(Exception):
-    """An image is left out; the argument is an adjective that says why."""
+    """Raised to leave out an image; the argument is an adjective that gives the reason, such as "empty"."""
 
 
 class DeepImage(NamedTuple):
-    """The values of a deep image.
+    """The pixel values of a deep image: one that is not unsigned 8-bit.
 
     Args:
-        values: (height, width, 1 or 3), of the file's type.
+        values: (height, width, 1 or 3), in the file's dtype.
         opacity: (height, width, 1), from 0 to 1; None: it is opaque.
     """
 
@@ -47,10 +47,10 @@ class DeepImage(NamedTuple):
 
 
 def read_with(path: Path, read: Callable[[Path, Image.Image], T], draft: tuple[str, int] | None = None) -> T | str:
-    """Open an image and return what a function reads from it, or why it can't be read.
+    """Open an image and return `read(path, image)`; if it can't be read, return the reason, such as "damaged".
 
     Args:
-        draft: the mode and the least size in which a JPEG file is decoded, which is faster; None: its own.
+        draft: the mode and minimum size for faster, reduced JPEG decoding; None: decode at full size.
 
     Raises:
         DataError: if it is within the limit of pixels, but can't be decoded in this machine's memory.
@@ -85,12 +85,12 @@ def read_with(path: Path, read: Callable[[Path, Image.Image], T], draft: tuple[s
 
 
 def has_frames(image: Image.Image) -> bool:
-    """Return whether a file holds several images; the further ones of a camera's JPEG file are only previews."""
+    """Return whether a file holds several frames; the preview images in a camera's JPEG file don't count."""
     return image.format != "MPO" and bool(getattr(image, "is_animated", False))
 
 
 def decode_shallow(image: Image.Image, mode: str) -> Image.Image:
-    """Return the first frame of an 8-bit image in mode "RGB" or "L"; what is transparent is white, as it is printed."""
+    """Decode the first frame of an 8-bit image, upright, in mode "RGB" or "L", with transparent areas made white."""
     ImageOps.exif_transpose(image, in_place=True)
     if image.has_transparency_data:  # `convert` would show the colour below transparent pixels, which is often black
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
@@ -98,14 +98,14 @@ def decode_shallow(image: Image.Image, mode: str) -> Image.Image:
 
 
 def is_deep(image: Image.Image) -> bool:
-    """Return whether an image that is not decoded yet is deep."""
+    """Return, without decoding it, whether an image's values are anything other than unsigned 8-bit integers."""
     if image.mode in ("RGB", "RGBA"):
         return _tag(image, _BITS) == 16 or (image.format == "PNG" and ";16" in _raw_mode(image))
     return image.mode.startswith(("I", "F")) or (image.mode == "L" and _tag(image, _SAMPLE_FORMAT) == 2)
 
 
 def decode_deep(path: Path, image: Image.Image) -> DeepImage:
-    """Return the first frame of a deep image that is not decoded yet.
+    """Decode the first frame of a freshly opened high-bit-depth image at its full depth.
 
     Raises:
         Unusable: if Pillow can't decode it at its depth.
@@ -135,9 +135,10 @@ def _decode_grey(image: Image.Image) -> np.ndarray:
 
 
 def _decode_colour(path: Path, image: Image.Image) -> np.ndarray:
-    """Return the values (height, width, channels), uint16, of an image of which Pillow keeps only the high bytes.
+    """Decode a 16-bit colour image to (height, width, channels), uint16.
 
-    Decoded with the other byte order, it yields the low bytes.
+    Pillow keeps only the high bytes, so the image is decoded a second time with the other byte order to get the low
+    bytes.
     """
     raw_mode = _raw_mode(image)
     if raw_mode == "LA;16B":
@@ -152,7 +153,7 @@ def _decode_colour(path: Path, image: Image.Image) -> np.ndarray:
 
 
 def _decode_as(image: Any, raw_mode: str | None) -> np.ndarray:
-    """Return the upright pixels of an image, unpacked by another raw mode than its own, if one is given."""
+    """Decode an image to an upright array, overriding Pillow's raw mode if `raw_mode` is given."""
     if raw_mode is not None:
         image.tile = [
             each._replace(args=raw_mode if isinstance(each.args, str) else (raw_mode, *each.args[1:]))

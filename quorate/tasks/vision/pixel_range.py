@@ -1,4 +1,4 @@
-"""One scale for all deep images of a data set: the values that are black and white."""
+"""Chooses one scale, the values of black and white, for all high-bit-depth (deep) images of a data set."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ HINT = "name the values of black and white in [task], such as pixel_range = [0, 
 _NARROW = 0.05  # of the range, below which images look flat
 _LUMA = np.array([0.299, 0.587, 0.114])  # ITU-R BT.601, as in Pillow's conversion to "L"
 _FULL = {"uint16": 65535.0, "float32": 1.0}
-"""White of the types in which programs export ordinary pictures."""
+"""The value of white for each dtype in which programs export ordinary images."""
 
 
 class Survey(NamedTuple):
-    """What an image file holds; the numbers are those of a deep image's finite, visible values.
+    """Statistics of an image file; for a deep image, they cover its finite, visible values.
 
     Args:
-        has_frames: whether it has several.
+        has_frames: whether the file has several frames.
         dtype: the name of the values' type.
-        low: the smallest one.
-        high: the largest one.
-        spread: the distance between their first and last percentile.
+        low: the smallest value.
+        high: the largest value.
+        spread: the distance between the 1st and the 99th percentile.
         has_gaps: whether some values are NaN or infinite.
     """
 
@@ -47,7 +47,7 @@ class Survey(NamedTuple):
 
 
 def survey_image(path: Path, image: Image.Image) -> Survey:
-    """Return what an open image holds; only deep images are decoded for that.
+    """Return an open image's `Survey`; only high-bit-depth images are decoded for it.
 
     Raises:
         Unusable: if it has no finite value.
@@ -67,7 +67,7 @@ def survey_image(path: Path, image: Image.Image) -> Survey:
 
 
 def check_range(given: Sequence[float]) -> PixelRange | None:
-    """Return the setting `pixel_range`; None if it is empty.
+    """Validate the setting `pixel_range`, and return it as (black, white); None if it is empty.
 
     Raises:
         RecipeError: if it is not two rising numbers.
@@ -80,12 +80,12 @@ def check_range(given: Sequence[float]) -> PixelRange | None:
 
 
 def choose_range(surveys: Sequence[Survey]) -> PixelRange | None:
-    """Return the smallest and largest value of all deep images; None if there are none.
+    """Return the smallest and largest value of all high-bit-depth images; None if there are none.
 
-    Images of several types have a common scale only if they are ordinary pictures, which use their type's whole range.
+    Images of several dtypes have a common scale only if they are ordinary images, which use their dtype's whole range.
 
     Raises:
-        DataError: if they are of several types otherwise.
+        DataError: if the images have several dtypes and no common scale.
     """
     deep, types = [each for each in surveys if each.is_deep], sorted({each.dtype for each in surveys})
     if not deep:
@@ -103,7 +103,7 @@ def choose_range(surveys: Sequence[Survey]) -> PixelRange | None:
 
 
 def describe_range(surveys: Sequence[Survey], pixel_range: PixelRange) -> list[str]:
-    """Return notes on how the deep images fit a range.
+    """Return notes on how well the high-bit-depth images fit a pixel range: clipping, NaN values and flat images.
 
     Raises:
         DataError: if all would be black or white.
@@ -130,7 +130,7 @@ def describe_range(surveys: Sequence[Survey], pixel_range: PixelRange) -> list[s
 
 
 def scale_deep(image: DeepImage, pixel_range: PixelRange, channels: int) -> np.ndarray:
-    """Return a deep image (channels, height, width), float32, from 0 to 255 like an 8-bit one, but not rounded."""
+    """Scale a high-bit-depth image from `pixel_range` to 0-255 without rounding; (channels, height, width), float32."""
     (low, high), planes = pixel_range, list[np.ndarray]()
     for values in np.moveaxis(image.values, 2, 0):
         plane = values.astype(np.float64)  # float32 would round large integers before their offset is gone

@@ -34,10 +34,10 @@ _SHOWN = 3  # files in a note
 
 
 class Reader(NamedTuple):
-    """How files become inputs.
+    """Reads image files as model inputs.
 
     Args:
-        transform: makes the inputs.
+        transform: the transform from a decoded image to the input tensor.
         is_grey: whether colours are removed, even if the inputs have three channels.
         pixel_range: the values of black and white in deep images; None: not known.
         is_old: whether deep images are cut down to 8 bits by their type, as until version 0.3.
@@ -49,7 +49,7 @@ class Reader(NamedTuple):
     is_old: bool = False
 
     def read(self, path: Path) -> Tensor | str:
-        """Return the input (channels, height, width) for a file, or why it can't be read.
+        """Read a file as an input tensor (channels, height, width); if it can't be read, return the reason.
 
         Raises:
             DataError: if it is deep and there is no range, or it is too large for this machine's memory.
@@ -73,9 +73,9 @@ class Images(NamedTuple):
 
     Args:
         x: (n, channels, height, width).
-        kept: (n,), their places among the files.
-        notes: what was assumed or left out.
-        reader: with the range that was used.
+        kept: (n,), the indices of these images among the files.
+        notes: remarks on what was assumed or left out.
+        reader: the reader, with the pixel range that was used.
     """
 
     x: Tensor
@@ -85,10 +85,10 @@ class Images(NamedTuple):
 
 
 def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -> Images:
-    """Read files.
+    """Read image files in parallel into one tensor, leaving out and noting those that can't be read.
 
     Args:
-        chooses_range: whether these images decide on the range, if the reader has none.
+        chooses_range: whether to derive the pixel range from these images, if the reader has none.
 
     Raises:
         DataError: if none can be read, they have no common scale, or take too much memory.
@@ -128,11 +128,12 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
 
 
 def _count_frames(path: Path, image: Image.Image) -> Survey:
+    """Return a `Survey` that only says whether the image has several frames, without decoding it."""
     return Survey(has_frames(image))
 
 
 def _cut_to_bytes(image: Image.Image) -> Image.Image:
-    """Return a grey image of more than 8 bits as versions until 0.3 read it; others are unchanged."""
+    """Reduce a grey image of more than 8 bits to 8 bits, as versions up to 0.3 did; other images are unchanged."""
     if not image.mode.startswith(("I", "F")):
         return image
     ImageOps.exif_transpose(image, in_place=True)
@@ -142,6 +143,7 @@ def _cut_to_bytes(image: Image.Image) -> Image.Image:
 
 
 def _describe_lost(reason: str, paths: Sequence[Path]) -> str:
+    """Return a note that names the images left out for one reason."""
     note = f"left out {_count(paths, f'{reason} ')}: {_list_names(paths)}"
     if reason == UNSUPPORTED:
         note += "; a TIFF file must be whole, and grey with up to 32 bits or interleaved RGB with 8 or 16"

@@ -1,4 +1,4 @@
-"""Turns decoded images into the inputs of a model: by its own image processor, or as squares with ImageNet's scale."""
+"""Converts decoded images to model inputs, with the model's image processor or as ImageNet-normalised squares."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from quorate.core.registry import short
 from quorate.tasks.vision.decoding import Unusable
 
 MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-"""Of the channels of ImageNet, by which the inputs of models without an image processor are scaled."""
+"""ImageNet's per-channel statistics, which normalise the inputs of models without an image processor."""
 
 
 class Transform(Protocol):
-    """Makes inputs of one shape.
+    """Converts images to model inputs of a fixed shape.
 
     Args:
         shape: (channels, height, width).
@@ -31,7 +31,7 @@ class Transform(Protocol):
     draft: tuple[str, int] | None
 
     def __call__(self, image: Image.Image | np.ndarray) -> Tensor:
-        """Return the input for an 8-bit image, or for values (channels, height, width), float32, from 0 to 255."""
+        """Convert an 8-bit image, or a float32 array (channels, height, width) in [0, 255], to a model input."""
 
 
 def mode_of(channels: int) -> str:
@@ -40,7 +40,7 @@ def mode_of(channels: int) -> str:
 
 
 class Squares:
-    """Scales an image by its shorter side, cuts out its middle, and normalises it as is usual for ImageNet."""
+    """Resizes an image by its shorter side, crops the centre square, and applies ImageNet normalisation."""
 
     def __init__(self, size: int, channels: int) -> None:
         self.shape: tuple[int, ...] = (channels, size, size)
@@ -57,9 +57,9 @@ class Processed:
     """Applies an image processor of `transformers`.
 
     Args:
-        processor: with Pillow's backend.
-        size: of the inputs, in place of the processor's; None: its own.
-        channels: of the model.
+        processor: an image processor that uses the Pillow backend.
+        size: side length of the inputs in pixels; None keeps the processor's size.
+        channels: number of input channels of the model.
 
     Raises:
         RecipeError: if the processor fails, or can't make inputs of this size.
@@ -90,7 +90,7 @@ class Processed:
 
     @property
     def keeps_depth(self) -> bool:
-        """Whether deep images pass the processor without being rounded to 256 levels."""
+        """Whether images with more than 8 bits per channel are processed without rounding to 256 levels."""
         return self._unrounded is not None
 
     def __call__(self, image: Image.Image | np.ndarray) -> Tensor:
@@ -105,6 +105,7 @@ class Processed:
         return self._apply(self._processor, _to_image(image.round().astype(np.uint8)))
 
     def _apply(self, processor: Any, image: Image.Image | np.ndarray) -> Tensor:
+        """Run an image processor on an image, after cropping it to a square if needed, and return the pixel values."""
         image = image if self.square is None else _fit(image, self.square)
         options: dict[str, Any] = {}
         if isinstance(image, np.ndarray) or self._channels == 1:
@@ -112,10 +113,11 @@ class Processed:
         return torch.as_tensor(np.ascontiguousarray(processor(image, **options)["pixel_values"][0], np.float32))
 
     def _probe(self, height: int, width: int, value: int = 0) -> Tensor:
+        """Return the processor's output for a test image whose pixels all equal `value`."""
         return self._apply(self._processor, _to_image(np.full((self._channels, height, width), value, np.uint8)))
 
     def _set_size(self, size: int, factor: float) -> None:
-        """Have the processor make squares of another size, of the same part of an image."""
+        """Set the processor's output to `size` x `size` pixels, keeping the cropped fraction of the image."""
         processor, own = self._processor, self._processor.size
         crops = getattr(processor, "do_center_crop", False)
         sides = {key: max(size, round(side * factor)) if crops else size for key, side in dict(own).items() if side}
@@ -124,10 +126,11 @@ class Processed:
             processor.crop_size = type(own)(height=size, width=size)
 
     def _without_rounding(self) -> Any:
-        """Return the processor with a `resize` that keeps floating-point values; None if it does not use that one."""
+        """Return a copy of the processor that resizes without rounding to 8 bits; None if it can't be patched so."""
         from transformers.image_processing_backends import PilBackend
 
         def resize(own: Any, image: np.ndarray, size: Any, resample: Any = None, **options: Any) -> np.ndarray:
+            """Resize each channel in floating point, to the size that the Pillow backend would produce."""
             blank = np.zeros((1, *image.shape[1:]), np.uint8)
             height, width = PilBackend.resize(own, blank, size, resample, **options).shape[1:]
             method = Image.Resampling.BILINEAR if resample is None else resample
@@ -152,17 +155,17 @@ class Processed:
 
 
 def _fit(image: Image.Image | np.ndarray, size: int) -> Image.Image | np.ndarray:
-    """Return the middle of an image, scaled to a square."""
+    """Crop the centre square of an image and resize it to `size` x `size` pixels."""
     if isinstance(image, Image.Image):
         return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
     return np.stack([np.asarray(_fit(Image.fromarray(each), size)) for each in image])
 
 
 def _to_array(image: Image.Image | np.ndarray) -> np.ndarray:
-    """Return the values (channels, height, width) of an image."""
+    """Convert an image to an array (channels, height, width)."""
     return image if isinstance(image, np.ndarray) else np.moveaxis(np.atleast_3d(np.asarray(image)), 2, 0)
 
 
 def _to_image(values: np.ndarray) -> Image.Image:
-    """Return an image of values (1 or 3, height, width), uint8."""
+    """Convert a uint8 array (1 or 3, height, width) to a Pillow image."""
     return Image.fromarray(values[0] if len(values) == 1 else np.moveaxis(values, 0, 2))

@@ -46,7 +46,7 @@ def test_another_unit_is_named_with_what_to_write(name, factor, text):
     assert each.how == "unlikely"
     assert text in each.hint
     assert each.hint.endswith(f"below [columns.{name}] in site.toml")
-    assert each.public == f"`{name}` has another scale"
+    assert each.public == f"`{name}` has a different scale"
     if name == "age":
         middle = float(each.problem.split("others' is ")[1])
         assert each.problem.startswith("your `age` has a median of 5")
@@ -101,7 +101,7 @@ def test_no_site_learns_of_few_rows():
 @pytest.mark.parametrize(
     ("name", "change", "problem"),
     [
-        ("dose", np.zeros_like, "your `dose` is 0 in all 300 rows with a value; the others' in at most 0%"),
+        ("dose", np.zeros_like, "your `dose` is 0 in all 300 rows with a value; at the other sites, in at most 0%"),
         ("sex", np.ones_like, "your `sex` is 1 in all 300 rows"),
         ("sick", lambda sick: np.full(300, "no"), "your `sick` is `no` in all 300 rows"),
         ("age", lambda age: np.r_[np.zeros(30), age[30:].clip(30)], "is 0 in 30 of 300 rows with a value, far from"),

@@ -51,7 +51,7 @@ def test_whole_numbers_and_texts_are_classes_and_others_numbers():
 
 def test_new_rows_must_fit_the_model():
     feature = target_of(column("sick", "category", ["no", "yes"]))
-    with pytest.raises(DataError, match="`maybe`, which is none of the classes `no`, `yes`"):
+    with pytest.raises(DataError, match="`maybe`, which is not one of the classes `no`, `yes`"):
         targets(ByName({"sick": column("sick", "category", ["maybe"])}), feature)
     with pytest.raises(DataError, match="no column `sick`"):
         targets(ByName({}), feature)

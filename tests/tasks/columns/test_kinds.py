@@ -62,7 +62,7 @@ def test_other_columns_show_the_decimal_mark(tmp_path):
         (["1.625", "950"], "`1.625` in column `x` can be two numbers", {"decimal": ","}, 1625),
         (["1.625", "950"], "`1.625` in column `x` can be two numbers", {"decimal": "."}, 1.625),
         (["1/2/2024", "3/4/2024"], "`1/2/2024` in column `x` can be two dates", {"date": "month first"}, 19724),
-        ([*map(str, range(30)), "<5"], "row 32 has `<5` as `x`, which is no number", {"missing": ("<5",)}, 0),
+        ([*map(str, range(30)), "<5"], "row 32 has `<5` as `x`, which is not a number", {"missing": ("<5",)}, 0),
         (
             [*(f"{day}.1.2024" for day in range(1, 29)), "soon"],
             "row 30 has `soon` as `x`",

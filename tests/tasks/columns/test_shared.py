@@ -93,5 +93,5 @@ def test_the_event_is_a_class_even_if_no_site_has_enough_rows_to_name_it(event):
     if event == "yes":
         assert merged(owners, event=event)[0][-1].categories == ("no", "yes")
     else:
-        with pytest.raises(DataError, match="too few classes"):
+        with pytest.raises(DataError, match="fewer than two of its classes"):
             merged(owners, event=event)

@@ -24,7 +24,7 @@ def read(kind):
     with warnings.catch_warnings(record=True) as caught:
         data.expect(torch.arange(1), Rand(0), ())
     y = data.take(torch.arange(1), Rand(0))[1]
-    print(int(y), data._loader is not None, any("run the script again" in str(each.message) for each in caught))
+    print(int(y), data._loader is not None, any("re-run the script" in str(each.message) for each in caught))
 
 
 """

@@ -99,7 +99,7 @@ def test_pictures_of_another_range_are_noticed():
     others = describe(Data(pictures, classes))
     for data in (Data(255 * pictures, classes), Samples(list(zip(255 * pictures, classes.tolist(), strict=True)))):
         (found,) = compared(data, others)
-        assert found.public == "`x` has another scale"
+        assert found.public == "`x` has a different scale"
 
 
 def test_what_others_get_is_true_of_several_rows():

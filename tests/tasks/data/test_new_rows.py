@@ -45,7 +45,7 @@ def test_flags_and_whole_numbers_are_taken(tmp_path):
     ("text", "says"),
     [
         ("age,weight\n1,2\n", "no column `bmi`"),
-        ("age,bmi\n40,20\nold,20\n", "row 3 has `old` as `age`, which is no number"),
+        ("age,bmi\n40,20\nold,20\n", "row 3 has `old` as `age`, which is not a number"),
         ("age,bmi\n", "but no rows"),
     ],
 )
@@ -55,7 +55,7 @@ def test_other_tables_are_refused(tmp_path, text, says):
 
 
 def test_another_scale_than_in_the_training_is_questioned(tmp_path):
-    with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, and in the training data 30: normalise"):
+    with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, but only 30 in the training data: normalise"):
         read(tmp_path, "age,bmi\n40,2250\n")
 
 

@@ -49,7 +49,7 @@ def test_tokenized_rows_become_tensors(given):
 
 def test_columns_that_are_left_out_are_named():
     assert task_of([row | {"text": "a"} for row in ROWS], ROWS).notes == (
-        "`train`: the model does not get the columns without numbers: `text`",
+        "`train`: non-numeric columns are not passed to the model: `text`",
     )
 
 
@@ -96,7 +96,9 @@ def test_an_iterable_data_set_is_read_once_if_it_fits_into_memory(monkeypatch):
 def test_settings_of_a_loader_that_are_not_used_are_named():
     loader = DataLoader(ROWS, batch_size=3, drop_last=True)
     train, test = task_of(loader).notes
-    assert train.startswith("not used of the DataLoader of `train`: batch_size=3, shuffle=False, drop_last=True.")
+    assert train.startswith(
+        "ignored options of the DataLoader of `train`: batch_size=3, shuffle=False, drop_last=True."
+    )
     assert test.endswith("drop_last=True. All 4 samples are evaluated")
 
 

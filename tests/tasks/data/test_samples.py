@@ -211,7 +211,9 @@ def test_data_frames_keep_the_names_of_their_columns_which_must_have_one_order()
     task = task_of((Frame(["age", "ward_a"]), Y), (Frame(["Age", "ward_a"]), Y))
     assert task.train.columns == ["age", "ward_a"]
     assert task.train.x.shape == (40, 2)
-    with pytest.raises(DataError, match="column `age` is number 1 of the training data, but 2 of the test data"):
+    with pytest.raises(
+        DataError, match="column `age` is at position 1 in the training data, but at 2 in the test data"
+    ):
         task_of((Frame(["age", "bmi"]), Y), (Frame(["bmi", "age"]), Y))
 
 

@@ -22,7 +22,7 @@ def test_each_training_sample_is_learnt_from_or_evaluated_and_no_test_sample_is(
 
 @pytest.mark.parametrize("share", [0, 1, 2.5])
 def test_a_share_that_leaves_nothing_is_refused(share):
-    with pytest.raises(RecipeError, match="`validation` is a share"):
+    with pytest.raises(RecipeError, match="`validation` must be a fraction"):
         on_training_data(classes(), share)
 
 

@@ -79,7 +79,7 @@ def _vertical(**settings):
         ({"name": "images", "file": "ward.csv", "path": "age", "target": "hiv"}, "`never` does not allow"),
         ({"name": "language_model", "file": "ward.csv", "column": "HIV-Status"}, "`never` does not allow"),
         (_vertical(columns={"a": ["HIV-Status"]}), "`never` does not allow"),
-        (_vertical(header=["x", "age", "sick"]), "`never` goes by this site's own names"),
+        (_vertical(header=["x", "age", "sick"]), "`never` relies on this site's own column names"),
         (_vertical(site="none.toml"), "`site.toml` is this site's own mapping"),
         *(
             ({"name": name, "file": "ward.csv"}, "`never` withholds columns")
@@ -136,7 +136,7 @@ def test_letters_are_no_tables(tmp_path):
         (ward(separator=" "), "can't be told apart"),
         ("Export\n" + ward(separator=":"), "can't be told apart"),
         ([{"age": 1, "hiv": "pos", "sick": "no"}] * 3, "JSON"),
-        ("first,second,third\n" + ward(), "can't be told for certain"),
+        ("first,second,third\n" + ward(), "can't be identified with certainty"),
     ],
 )
 def test_a_table_whose_columns_are_uncertain_is_refused(tmp_path, content, problem):

@@ -103,7 +103,7 @@ def test_each_format_is_read_from_each_kind_of_file(tmp_path, name, suffix):
         ({"input_ids": "[1 2]"}, "save the data as JSON lines or Parquet"),
         ({"input_ids": [1, 257]}, "not among the model's 257"),
         ({"input_ids": [1, 2, 3], "labels": [2, 3, -100]}, "labels are not shifted"),
-        ({"input_ids": [1, 2, 3], "labels": 1}, "`labels` is no list"),
+        ({"input_ids": [1, 2, 3], "labels": 1}, "`labels` is not a list"),
         ({"input_ids": [1, 2, 3], "labels": [1]}, "`labels` has 1 numbers"),
         ({"prompt": "a" * 70, "completion": "b"}, "it needs length = 71"),
     ],
@@ -132,7 +132,7 @@ def test_an_answer_is_never_learnt_without_its_question(tmp_path):
     notes = "\n".join(task.notes)
     assert "cut 10 chats after `length` = 24 tokens (first: `a.jsonl`, line 1: it needs length = 71)" in notes
     assert "left out 1 chats whose answer begins after `length` = 24 tokens (`a.jsonl`, line 11" in notes
-    assert "left out 1 chats: a message has a part that is no text, such as an image (`a.jsonl`, line 12)" in notes
+    assert "left out 1 chats: a message has a part that is not text, such as an image (`a.jsonl`, line 12)" in notes
 
 
 def test_tokens_that_are_packed_already_are_separate_documents(tmp_path):
@@ -150,7 +150,7 @@ def test_the_folder_of_a_saved_data_set_is_read(tmp_path):
     with pytest.raises(DataError, match='"set/train"'):
         load(tmp_path / "set")
     (tmp_path / "set/train/data-00001-of-00002.arrow").unlink()
-    with pytest.raises(DataError, match="lacks files"):
+    with pytest.raises(DataError, match="lacks some files"):
         load(tmp_path / "set/train")
 
 

@@ -86,7 +86,7 @@ def test_layers_without_the_name_of_a_target_are_refused_with_the_names_that_fit
 
 
 def test_sequences_longer_than_the_model_sees_are_refused(tmp_path):
-    with pytest.raises(RecipeError, match="sees 64 tokens"):
+    with pytest.raises(RecipeError, match="context of 64 tokens"):
         PretrainedModel(str(tiny(tmp_path)), 100, None)
 
 

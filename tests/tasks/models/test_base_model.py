@@ -105,7 +105,7 @@ def test_a_variable_says_where_the_model_is_now(project, monkeypatch):
     monkeypatch.setenv(VARIABLE, str(project / "other"))
     assert serving.load(project / "run").width == 16
     monkeypatch.setenv(VARIABLE, str(project / "nowhere"))
-    with pytest.raises(RunError, match="which is no folder"):
+    with pytest.raises(RunError, match="which is not a folder"):
         serving.load(project / "run")
 
 

@@ -45,7 +45,7 @@ def test_conditions_choose_the_rows_of_a_task_and_of_an_agreement(tmp_path, rows
         ({"predictors": ["patient"]}, "holds keys"),
         ({"predictors": ["aeg"]}, "no column `aeg`"),
         ({"time": "seen"}, "holds dates"),
-        ({"event": "maybe"}, "no class of `sick`"),
+        ({"event": "maybe"}, "not a class of `sick`"),
         ({"target": "ward", "threshold": 0.2}, "two classes"),
         ({"class_weights": {"yes": 0.0}}, "must be positive"),
     ],

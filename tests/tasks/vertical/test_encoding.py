@@ -56,7 +56,7 @@ def test_numbers_may_be_written_in_other_ways():
 
 
 def test_a_stray_text_among_numbers_is_refused_with_its_line():
-    with pytest.raises(DataError, match=r"`bank\.csv`: row 42 has `old` as `age`, which is no number"):
+    with pytest.raises(DataError, match=r"`bank\.csv`: row 42 has `old` as `age`, which is not a number"):
         columns([str(number) for number in range(40)] + ["old"])
 
 
