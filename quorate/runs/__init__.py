@@ -1,1 +1,1 @@
-"""From a recipe to a run's folder and its report."""
+"""Runs a recipe, and writes the run folder and its report."""

@@ -20,7 +20,7 @@ def trains_tables(program: Any) -> bool:
 
 
 def require_dense(task: Any, program: str) -> Task:
-    """Return a task whose model all workers hold; raise RecipeError for an embedding table."""
+    """Return the task if all workers hold its whole model; raise RecipeError for an embedding table."""
     if not isinstance(task, Task):
         raise RecipeError(f"`{program}` trains {task.called}, which elastic runs don't support", "leave out --elastic")
     return task
@@ -32,5 +32,5 @@ def require_divisible(recipe: Recipe, training: PreparedTask) -> None:
 
 
 def recorded_end(where: Path, data: Path | None) -> AbstractContextManager[None]:
-    """Hold a run's folder while a server runs, and record there that it is running, stopped or has failed."""
+    """Lock the run folder while a server runs, and record the run's status there: running, stopped or failed."""
     return run_folder.held(where, {"data": str(data.resolve()) if data else None})

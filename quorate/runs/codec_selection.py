@@ -38,7 +38,7 @@ from quorate.training.sync_periods import stateful
 from quorate.training.training import Training
 
 KEY = "adaptive"
-"""Where run.json holds the choice."""
+"""The key of the choice in run.json."""
 _BATCH = 32  # samples, of programs that have no such setting
 _LONGEST_PERIOD = 1000  # steps in which the first synchronisation is searched
 _REPEATS, _PATIENCE = 5, 0.5  # gradients that are timed at most, and for how many seconds
@@ -55,7 +55,11 @@ def adaptive_of(recipe: Recipe, size: int) -> Adaptive | None:
     codec = exchange.codec
     if not isinstance(codec, Adaptive):
         return None
-    require(exchange.collective is backend, "`adaptive` chooses the collective, too", "leave out [collective]")
+    require(
+        exchange.collective is backend,
+        "`adaptive` also chooses the collective, so the recipe can't set one",
+        "leave out [collective]",
+    )
     if not recipe.plan(size).collective:
         raise RecipeError(
             f"`adaptive` needs a program with collective communication; `{recipe.tables['program']['name']}` is"
@@ -66,7 +70,7 @@ def adaptive_of(recipe: Recipe, size: int) -> Adaptive | None:
 
 
 def resolved(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
-    """Return a recipe's exchange with the chosen codec; its own if it is not `adaptive`.
+    """Return the recipe's exchange, with an `adaptive` codec replaced by the choice stored in run.json.
 
     Args:
         facts: the content of run.json.
@@ -78,14 +82,14 @@ def resolved(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
     if not isinstance(exchange.codec, Adaptive):
         return exchange
     if KEY not in facts:
-        raise RunError(f"run.json lacks the codec that `{KEY}` has chosen", "begin a new run")
+        raise RunError(f"run.json lacks the codec that `{KEY}` has chosen", "start a new run")
     choice = Choice.of(facts[KEY])
     collective = direct if choice.way == "direct" else backend
     return replace(exchange, codec=codec_of(choice.name), collective=collective)
 
 
 def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str, Any]:
-    """Choose for the machines of the recipe's cluster; deterministic unless their speed is "measured".
+    """Choose the codec for the cluster that the recipe describes; deterministic unless its speed is "measured".
 
     Returns:
         The entry of run.json; {} if there is nothing to choose.
@@ -104,16 +108,16 @@ def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str
 
 
 def tell(facts: Mapping[str, Any], log: Callable[[str], None]) -> None:
-    """Log the choice and its reasons, if there is one."""
+    """Log the codec that `adaptive` chose and the reasons, if run.json contains a choice."""
     if KEY in facts:
         log(str(Choice.of(facts[KEY])))
 
 
 def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, recorded: Any) -> Choice:
-    """Measure, and choose; all workers call this at once, and rank 0 decides.
+    """Measure link and compute times and choose the codec; all workers must call this, and rank 0 decides.
 
     Args:
-        recorded: the choice in run.json, which all workers then take; only rank 0 reads it.
+        recorded: the choice stored in run.json, if any, which all workers then reuse; only rank 0 reads it.
 
     Raises:
         QuorateError: see `for_described`; PeerError if a worker does not participate.
@@ -141,7 +145,7 @@ def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, reco
 
 
 def _agreed(node: ProcessNode, adaptive: Adaptive, mine: Choice | None) -> Choice | None:
-    """Return rank 0's choice on all workers, with its reasons on rank 0 only; None if there is none."""
+    """Broadcast rank 0's codec choice, or None if it has none; only rank 0 keeps the reasons."""
     ways: tuple[Way, ...] = get_args(Way)
     numbers = torch.tensor([-1, -1])
     if mine is not None:
@@ -161,10 +165,11 @@ def _costs(
     layout: object,
     coding: Callable[[str, Exchange, int], float] | None = None,
 ) -> dict[str, CodecCost | str]:
-    """Return the cost of an update with each candidate, whose messages travel with the model's buffers.
+    """Return each candidate codec's cost for one update, model buffers included, or the reason why it is unusable.
 
     Args:
-        coding: returns a candidate's seconds of encoding and decoding so many entries; None: they are measured.
+        coding: function that returns a candidate's encode and decode seconds for a number of elements; None: measure
+            them.
     """
     exchange, costs = recipe.exchange, dict[str, CodecCost | str]()
     assert isinstance(exchange.codec, Adaptive)
@@ -185,7 +190,7 @@ def _costs(
 
 
 def _coding(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
-    """Return the times of encoding on the recipe's cluster; where it describes none, they are those of `adaptive`."""
+    """Return a function that estimates a codec's encode and decode time, from the cluster or else from `adaptive`."""
     adaptive, cluster = recipe.exchange.codec, recipe.cluster
     assert isinstance(adaptive, Adaptive)
     if any(each is not None for each in by_machine(cluster, size, "encoding")):
@@ -198,7 +203,7 @@ def _described_link(cluster: Cluster, size: int) -> LinkModel:
 
 
 def _described_seconds(recipe: Recipe, size: int, training: Training | None) -> float:
-    """Return the slowest worker's seconds of computing between two synchronisations; 0 if unknown without data."""
+    """Estimate the slowest worker's compute seconds between two synchronisations; 0 if that needs absent data."""
     batch, rand, cluster = recipe.tables["program"].get("batch", _BATCH), Rand(recipe.seed), recipe.cluster
     if training is None and not isinstance(batch, int):
         return 0.0
@@ -227,7 +232,7 @@ def _steps_between(recipe: Recipe) -> int:
 
 
 def table(recipe: Recipe, size: int) -> Table | None:
-    """Return the choices of `adaptive` on the recipe's cluster, by the bytes of an update; None without `adaptive`.
+    """Tabulate each `adaptive` candidate's time by update size on the recipe's cluster; None without `adaptive`.
 
     No data is read: if the time of computing depends on it, it is not counted.
     """
@@ -235,7 +240,7 @@ def table(recipe: Recipe, size: int) -> Table | None:
     if adaptive is None:
         return None
     link, compute = _described_link(recipe.cluster, size), _described_seconds(recipe, size, None)
-    beside = f"{units.seconds(compute)} of computing" if compute else "computing not counted"
+    beside = f"{units.seconds(compute)} compute time" if compute else "compute time not counted"
     shown = Table(box=None, pad_edge=False)
     shown.add_column(f"adaptive (* chosen), {beside}", no_wrap=True)
     columns = []

@@ -1,10 +1,9 @@
-"""The checkpoint from which all real workers resume, whichever machines have its files.
+"""Finds and distributes the checkpoint from which all real workers resume, whichever machines have its files.
 
-Without a common file system, a machine has the files of the ranks that ran there. A rank that lacks its own, because it
-is new or runs elsewhere now, receives it. So does rank 0 with all files if the number of workers changes.
-
-The files of lost machines hold nothing that is needed if the program's whole state is equal on all ranks. Parties with
-columns of their own get no files of one another.
+Without a shared file system, a machine has only the files of the ranks that ran there. A rank that lacks its file,
+because it is new or has moved, receives it from another rank. If the number of workers changes, rank 0 receives all
+files. The files of lost machines are not needed if the program's whole state is equal on all ranks. Parties that hold
+their own columns of the data never receive one another's files.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ _METRICS = "metrics.jsonl"
 _MAX_BYTES = 1 << 36  # of a file or of shared state, that a rank accepts from another one
 
 Files = Sequence[Collection[tuple[int, int]]]
-"""(step, writer) of the checkpoints' files that each rank finds in its folder."""
+"""For each rank, the (step, writer) pairs of the checkpoint files in its folder."""
 
 
 def common_checkpoint(where: Path, recipe: Recipe, rank: int, size: int) -> Checkpoint | None:
-    """Return the last checkpoint of which all ranks have their file, if there is one; every rank calls this.
+    """Return the latest checkpoint that is complete across all machines, or None; every rank must call this.
 
     Raises:
-        RunError: on all ranks, if files are missing whose state is nowhere else.
+        RunError: on all ranks, if missing files held state that exists nowhere else.
     """
     files = _gathered(where, recipe, size)
     step = last_complete(set().union(*files), size)
@@ -53,10 +52,10 @@ def common_checkpoint(where: Path, recipe: Recipe, rank: int, size: int) -> Chec
 
 
 def _broadcast_state(held: Mapping[str, torch.Tensor], rank: int) -> Tree:
-    """Return rank 0's tensors on all ranks, without a further copy of them; every rank calls this.
+    """Broadcast rank 0's tensors to all ranks without making an extra copy; every rank must call this.
 
     Raises:
-        RunError: if rank 0 announces something else than tensors of a bounded size.
+        RunError: if rank 0 announces anything other than tensors of a bounded size.
     """
     described = [[name, str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in held.items()]
     announced = gather_json(described, "the tensors of the shared state")[0]
@@ -76,13 +75,13 @@ def _broadcast_state(held: Mapping[str, torch.Tensor], rank: int) -> Tree:
 
 
 def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Callable[[str], None]) -> None:
-    """Make a run one of `size` workers, on rank 0, which receives all files for that; every rank calls this.
+    """Change a run to `size` workers, on rank 0 after it has received all checkpoint files; every rank calls this.
 
     Args:
-        log: is called on rank 0 with what is lost by that.
+        log: callback that rank 0 calls with each piece of state that the change discards.
 
     Raises:
-        RunError: on all ranks, if the program can't continue with so many.
+        RunError: on all ranks, if the program can't continue with `size` workers.
     """
     before = int(run_folder.read(where)["workers"])
     files = _gathered(where, recipe, before, replace=False)
@@ -94,7 +93,7 @@ def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Call
 
     def resize_here() -> None:
         for lost in resize(where, size):
-            log(f"with {size} workers, this is lost: {lost}")
+            log(f"changing to {size} workers discards: {lost}")
 
     _on_one_rank(0, resize_here)
     text = (where / "recipe.toml").read_text(encoding="utf-8")
@@ -106,10 +105,10 @@ def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Call
 
 
 def _on_one_rank(chosen: int, act: Callable[[], None]) -> None:
-    """Do something on one rank; every rank calls this.
+    """Call `act` on the chosen rank only; every rank must call this.
 
     Raises:
-        RunError: that of the chosen rank, on all.
+        RunError: on all ranks, if `act` raised a `QuorateError`.
     """
     refused = None
     if dist.get_rank() == chosen:
@@ -122,10 +121,10 @@ def _on_one_rank(chosen: int, act: Callable[[], None]) -> None:
 
 
 def _gathered(where: Path, recipe: Recipe, size: int, replace: bool = True) -> Files:
-    """Return which files of checkpoints each rank finds.
+    """Gather from each rank the list of checkpoint files in its folder.
 
     Args:
-        replace: have the files of lost ranks written again, where they held nothing of their own.
+        replace: whether to recreate the files of lost ranks, if these held no rank-specific state.
     """
 
     def gather() -> Files:
@@ -147,16 +146,17 @@ def _distribute(
     """Send the files of a checkpoint to the ranks that lack them, each from the first rank that has it.
 
     Args:
-        needed: the files' writers, by receiving rank.
+        needed: for each receiving rank, the ranks whose files it needs.
 
     Raises:
-        RunError: on all ranks, if these are parties that may not have one another's state.
+        RunError: on all ranks, if a file is missing and the parties must not see one another's state.
     """
     missing = [(to, writer) for to, writers in needed.items() for writer in writers if (step, writer) not in files[to]]
     if recipe.plan(size).by_columns:
         if missing:
             raise RunError(
-                f"rank {missing[0][0]} lacks its checkpoint of step {step}, which no other party may have",
+                f"rank {missing[0][0]} lacks its checkpoint of step {step}, and other parties are not allowed to hold a"
+                " copy",
                 "restore the file from a backup, or begin a new run",
             )
         return
@@ -170,7 +170,7 @@ def _distribute(
 
 
 def _send(path: Path, source: int, receiver: int) -> None:
-    """Send a file to the same place on another machine."""
+    """Copy a file from rank `source` to the same path on rank `receiver`."""
     rank = dist.get_rank()
     if rank == source:
         content = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
@@ -187,12 +187,13 @@ def _send(path: Path, source: int, receiver: int) -> None:
 
 
 def _require_bounded(length: int, what: str) -> None:
+    """Raise RunError unless a length announced by another rank is between 1 byte and the size limit."""
     if not 0 < length <= _MAX_BYTES:
-        raise RunError(f"another rank announces {length} bytes {what}, not 1 to {_MAX_BYTES}")
+        raise RunError(f"another rank announced {length} bytes {what}; the allowed range is 1 to {_MAX_BYTES}")
 
 
 def _remove_those_of_others(where: Path, rank: int, size: int) -> None:
-    """Remove files of ranks that write to another folder now, or this one would seem to have old checkpoints only."""
+    """Delete checkpoint files of ranks that now write to another folder, so that this folder does not look outdated."""
     holder = int(run_folder.read(where).get("rank", 0))
     holders = gather_json(holder, "the holder of a folder")
     if rank == holder:

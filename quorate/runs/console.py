@@ -1,4 +1,4 @@
-"""The console through which commands print: every string is text, neither markup nor terminal codes."""
+"""The console through which commands print; it never interprets strings as markup or terminal codes."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ class TextConsole(Console):
         return super().render_str(escape_controls(text), **options)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        """Render anything; only rich's own control segments, which move the cursor, are left as they are."""
+        """Render an object with control characters escaped, except in rich's own cursor control segments."""
         for segment in super().render(renderable, options):
             yield segment if segment.control else segment._replace(text=escape_controls(segment.text))

@@ -1,4 +1,4 @@
-"""The device and the number of threads of a run: from options, from the recipe, or as before it was stopped."""
+"""Selects a run's device and thread count from the options, the recipe, or the settings of the stopped run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _OWN_CODE = (
 
 
 class UnusedDevice(Problem):
-    """The note that a training can't use the device that was requested."""
+    """A warning that a training run can't use the requested device."""
 
 
 def with_settings(recipe: Recipe, table: str, **values: Any) -> Recipe:
@@ -38,7 +38,7 @@ def suggest_gpu(recipe: Recipe, device: str | None, option: str = "--device {}")
 
 
 def choose_shared_device(recipe: Recipe, device: str | None, log: Log) -> str:
-    """Return the device on which all workers of this machine compute: that of the option, or else the recipe's.
+    """Return the device that all workers on this machine share: `device` if given, otherwise the recipe's.
 
     A recipe for a cluster with GPUs can be tried on a machine without one.
 
@@ -61,7 +61,7 @@ def is_audited(recipe: Recipe) -> bool:
 
 
 def require_tolerance(recipe: Recipe, device: str, threads: int = 1) -> None:
-    """Refuse hardware with which an honest client would fail an audit, which uses one thread of a CPU.
+    """Reject a device or thread count with which honest clients would fail audits, which use one CPU thread.
 
     Raises:
         RecipeError: if audits compare updates bit by bit.
@@ -76,10 +76,10 @@ def require_tolerance(recipe: Recipe, device: str, threads: int = 1) -> None:
 
 
 def require_repeatable(recipe: Recipe, training: Training, shard: Tensor) -> None:
-    """Refuse audits of a client on a GPU whose model draws random numbers, which no CPU can draw again.
+    """Reject audits of a GPU client whose model uses random numbers, since an auditor's CPU can't reproduce them.
 
     Raises:
-        RecipeError: if it does.
+        RecipeError: if the model uses random numbers.
     """
     if training.device.type == "cpu" or not is_audited(recipe) or not len(shard):
         return
@@ -87,14 +87,14 @@ def require_repeatable(recipe: Recipe, training: Training, shard: Tensor) -> Non
     training.gradient.probe(training.initial().clone(), Batch(trial, 2, ("trial", 0, 0), training.rand))
     if training.gradient.stochastic:
         raise RecipeError(
-            f"the model draws random numbers, as dropout does; audits can't repeat those of {training.device}, whatever"
-            " their tolerance",
+            f"the model uses random numbers, as dropout does; audits can't reproduce those drawn on {training.device},"
+            " whatever the tolerance",
             "a model without dropout, or --device cpu",
         )
 
 
 def require_mps_support(recipe: Recipe) -> None:
-    """Refuse Apple's GPU for a training that needs float64, which it lacks.
+    """Reject Apple's GPU (mps) for a recipe that needs float64: DP-SGD, or a program that is not federated.
 
     Raises:
         RecipeError: naming the part of the recipe.
@@ -110,7 +110,7 @@ def require_mps_support(recipe: Recipe) -> None:
 
 
 def move_training(recipe: Recipe, training: PreparedTask, device: str, log: Log) -> None:
-    """Move a task that was loaded and checked on the CPU to a device; of a federation, only the model moves.
+    """Move a task that was loaded and checked on the CPU to a device; in a federation, move only the model.
 
     Raises:
         RecipeError: if the device can't train it.

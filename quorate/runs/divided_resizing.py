@@ -1,7 +1,7 @@
-"""Resumption of a run whose model is divided among workers, with another number of stages.
+"""Resumes a run whose model is split across workers with a different number of pipeline stages.
 
-Checkpoints hold parameters, optimizer and codecs by the parameters' names, so that they can be divided anew. The number
-of copies stays.
+Checkpoints store parameters, optimizer state and codec state by parameter name, so they can be repartitioned. The
+number of model replicas does not change.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from quorate.training.divided_training import DividedTraining
 
 
 def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) -> None:
-    """Make a stopped run one of `size` workers; see `Workload.resized`.
+    """Repartition a stopped pipeline run's checkpoint and recipe for `size` workers; see `Workload.resized`.
 
     Raises:
-        RunError: if the copies of the model can't be divided among so many.
+        RunError: if the model replicas can't be split across `size` workers.
     """
     facts = run_folder.read(where)
     before = int(facts["workers"])
@@ -60,12 +60,12 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
 
 
 def _with_stages(where: Path, recipe: Recipe, size: int) -> Recipe:
-    """Return the recipe for another number of stages."""
+    """Return the recipe adapted to `size` workers by changing the number of pipeline stages."""
     whole = tomllib.loads(recipe.to_toml()) | {"workers": size}
     mesh = Mesh(**whole.get("mesh", {}))
     if mesh.within > 1:
         raise RunError(
-            f"`{where}` can't continue with {size} workers: {mesh.within} workers divide each layer",
+            f"`{where}` can't continue with {size} workers: each layer is split across {mesh.within} workers",
             "leave out --workers",
         )
     whole["mesh"] = {key: value for key, value in whole.get("mesh", {}).items() if key not in ("stage", "order")}
@@ -96,6 +96,7 @@ def _names_by_rank(recipe: Recipe, size: int, facts: Mapping[str, Any]) -> list[
 
 
 def _merge(whole: dict[str, Any], part: Tree) -> None:
+    """Merge one stage's nested state into `whole` in place; empty tensors never overwrite existing entries."""
     for name, each in part.items():
         if not isinstance(each, Tensor):
             if isinstance(whole.get(name), Tensor):  # of a stage without parameters
@@ -106,7 +107,7 @@ def _merge(whole: dict[str, Any], part: Tree) -> None:
 
 
 def _selected(tree: Mapping[str, Any], names: Collection[str], prefix: str | None = None) -> dict[str, Any]:
-    """Return a state without the parameters that are not among these; their names begin with "model"."""
+    """Return a nested state in which the entries below "model" are restricted to the parameters in `names`."""
     found = dict[str, Any]()
     for name, each in tree.items():
         path = name if prefix is None else f"{prefix}.{name}"

@@ -31,26 +31,26 @@ _NEVER_EVALUATED = (
     " in [record], above 0"
 )
 _NEVER_MEASURED = (
-    "[early_stopping] had no effect, because no evaluation gave a number for `{}`; the result is the last model"
+    "[early_stopping] had no effect, because no evaluation produced a value for `{}`; the result is the last model"
 )
 _ON_TEST_DATA = (
-    "early stopping selects the model on {}, so the figures on these data are optimistic; add validation = 0.1 to"
-    " [early_stopping] to select it on a share of the training data"
+    "early stopping selects the model on {}, so the metrics on these data are optimistic; add validation = 0.1 to"
+    " [early_stopping] to select it on a held-out part of the training data"
 )
 
 
 class TrainingEnded(Exception):
-    """Ends the program: the model has not improved for long enough, as the message says."""
+    """Raised to stop the program when the model has not improved within the patience of early stopping."""
 
 
 def require_measured(settings: EarlyStoppingSettings, measures: Collection[str]) -> str:
-    """Return the name of the measure that ends a run.
+    """Return the name of the metric that early stopping monitors, after checking that the task computes it.
 
     Args:
-        measures: names of those of the task.
+        measures: names of the task's metrics.
 
     Raises:
-        QuorateError: if it is not among them.
+        QuorateError: if the monitored metric is not among them.
     """
     name = "test_loss" if settings.metric == "loss" else str(settings.metric)
     if name not in measures:
@@ -64,14 +64,17 @@ def require_measured(settings: EarlyStoppingSettings, measures: Collection[str])
 
 
 def require_selection(recipe: Recipe, training: Training) -> None:
-    """Refuse early stopping by a metric that the task does not measure, or whose direction is unknown.
+    """Reject early stopping on a metric that the task does not compute, or whose direction is unknown.
 
     Raises:
         QuorateError: with what to type.
     """
     task, settings = training.task, recipe.early_stopping
     if task.validation is not None and not len(task.validation) and not task.validation.absent:
-        raise QuorateError("[early_stopping] needs validation data, but the task's are empty", "give it some samples")
+        raise QuorateError(
+            "[early_stopping] needs validation data, but the task's validation set is empty",
+            "add samples to the validation set",
+        )
     has_data = len(task.test) or find_selection_data(task) == "validation" or recipe.program.keywords.get("held_out")
     require_measured(settings, ["test_loss", *task.metrics] if has_data else [])
     settings.with_direction(read_directions(task.metrics))
@@ -93,19 +96,15 @@ def describe_selection(recipe: Recipe, training: PreparedTask) -> list[str]:
     if find_selection_data(training.task) == "test":
         return [Problem(_ON_TEST_DATA.format("the clients' test data" if is_federated else "the test data"))]
     share = training.task.early_stopping.validation
-    data = (
-        "the validation data"
-        if share is None
-        else f"a share of {share:g} of each client's training data, which is held out"
-    )
+    data = "the validation data" if share is None else f"a held-out {100 * share:g}% of each client's training data"
     return [f"early stopping selects the model by its {settings.metric.removeprefix('test_')} on {data}"]
 
 
 def describe_result(recipe: Recipe, training: PreparedTask, has_selected: bool) -> dict[str, str]:
-    """Return the entries of `run.json` on the selection of a trained model.
+    """Return the entries of `run.json` that record how early stopping selected the model.
 
     Args:
-        has_selected: whether any evaluation gave a number.
+        has_selected: whether any evaluation produced a metric value other than NaN.
     """
     metric = recipe.early_stopping.metric
     if metric is not None and not has_selected:
@@ -118,7 +117,7 @@ def describe_result(recipe: Recipe, training: PreparedTask, has_selected: bool) 
 
 
 def make_best_model(recipe: Recipe, training: PreparedTask) -> BestModel | None:
-    """Return the keeper of a run's best model; None if the recipe has no early stopping."""
+    """Create the tracker of a run's best model; None if the recipe has no early stopping."""
     settings, task = recipe.early_stopping, training.task
     if settings.metric is None:
         return None
@@ -132,14 +131,17 @@ def make_best_model(recipe: Recipe, training: PreparedTask) -> BestModel | None:
 
 
 def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[str, bool]) -> EarlyStoppingSettings:
-    """Return the settings of a run of version 0.3 or before, which assumed a direction; warn if that is in doubt."""
+    """Fix the metric's direction for a run of version 0.3 or earlier, which guessed it; warn if the guess is
+    doubtful.
+    """
     name = str(settings.metric)
     assumed, known = "loss" not in name and "error" not in name, higher_is_better(name, None, declared)
     if known != assumed:
         then = (
-            'it continues so; if that is wrong, set mode = "min" or "max" in [early_stopping] of the run\'s recipe.toml'
+            'it keeps that assumption; if it is wrong, set mode = "min" or "max" in [early_stopping] of the run\'s'
+            " recipe.toml"
             if known is None
-            else "that is wrong, so only the best of the evaluations from now on is found"
+            else "that is wrong, so the best model is selected only among the evaluations from now on"
         )
         began = f"this run began with the assumption that {'higher' if assumed else 'lower'} `{name}` is better"
         warnings.warn(f"{began}; {then}", QuorateWarning, stacklevel=2)
@@ -148,11 +150,11 @@ def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[s
 
 @dataclass
 class BestModel:
-    """The best parameters (d,) that were evaluated.
+    """Tracks the best parameters (d,) evaluated so far, for early stopping.
 
     Args:
-        settings: by which measure, and how long to wait for a better one.
-        validate: returns the measure of parameters on validation data; None: that on the test data selects them.
+        settings: the monitored metric and the patience.
+        validate: function that returns the metric of parameters on the validation data; None: select on the test data.
     """
 
     settings: EarlyStoppingSettings
@@ -165,7 +167,9 @@ class BestModel:
     _saved: int | None = field(default=None, init=False, repr=False)
 
     def save(self, folder: Path) -> dict[str, Any]:
-        """Write the parameters beside a run's checkpoints, unless they are there; return what `load` needs."""
+        """Write the best parameters to the checkpoint folder, unless already saved; return the state that `load`
+        needs.
+        """
         assert self.parameters is not None
         if self._saved != self.step:
             folder.mkdir(parents=True, exist_ok=True)
@@ -176,7 +180,9 @@ class BestModel:
         return {"step": self.step, "value": self.value, "since": self.since}
 
     def load(self, folder: Path, saved: Mapping[str, Any]) -> None:
-        """Continue from what `save` has returned; without its file, warn and begin again."""
+        """Restore the best model from the state that `save` returned; if its file is unreadable, warn and start
+        afresh.
+        """
         path = _path_of(folder, int(saved["step"]))
         try:
             self.parameters = load(path.read_bytes())["parameters"]
@@ -188,7 +194,7 @@ class BestModel:
         self._saved = self.step
 
     def measure(self, parameters: Tensor) -> dict[str, float]:
-        """Return the measure of parameters on the validation data, by its name in the records; {} without such data."""
+        """Return the validation metric of parameters, keyed by its recorded name; {} without validation data."""
         return {} if self.validate is None else {self._validated: self.validate(parameters)}
 
     @property
@@ -196,14 +202,15 @@ class BestModel:
         return f"validation_{str(self.settings.metric).removeprefix('test_')}"
 
     def evaluated(self, step: int, parameters: Tensor, measures: Mapping[str, float], *, last: bool = False) -> None:
-        """Take note of an evaluation. NaN is never the best, and patience counts from the first number.
+        """Update the best model and patience after an evaluation. NaN is never best; patience starts at the first
+        value.
 
         Args:
-            measures: those on the test data, and what `measure` has returned.
+            measures: the test metrics, and the validation metric that `measure` returned.
 
         Raises:
-            QuorateError: if the measure is not among the task's.
-            TrainingEnded: if it was one too many without an improvement, and not the last one.
+            QuorateError: if the task does not compute the monitored metric.
+            TrainingEnded: if the patience is exhausted, unless this is the last evaluation.
         """
         value = measures[require_measured(self.settings, measures) if self.validate is None else self._validated]
         if is_better(value, self.value, self.settings.rises):
@@ -214,7 +221,9 @@ class BestModel:
         self.since += 1
         if not last and self.settings.patience and self.since >= self.settings.patience:
             name = self.settings.metric if self.validate is None else self._validated
-            raise TrainingEnded(f"`{name}` has not improved since step {self.step}, whose model is the result")
+            raise TrainingEnded(
+                f"`{name}` has not improved since step {self.step}; the model of that step is the result"
+            )
 
 
 def _path_of(folder: Path, step: int) -> Path:

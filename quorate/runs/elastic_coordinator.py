@@ -8,13 +8,13 @@ Keys:
     step: number of steps done.
     position: number of samples used.
     members: names of the workers.
-    batches: samples that each of them computes in a step; 0: as the recipe says.
-    left, joined, stayed: names of workers, compared with the epoch before.
-    stall: in lines of their own: seconds without training until the first step of an epoch.
-    name, in: who has done that step, and in which epoch.
-    left_out, links: in lines of their own: workers without which the run continues, and the connections that fail.
-    clock: of a simulation: the epoch's start in virtual seconds.
-    time: of real workers: seconds since 1970.
+    batches: each member's batch size; 0: the recipe's.
+    left, joined, stayed: names of workers, compared with the previous epoch.
+    stall: seconds without training until the first step of an epoch; on a separate line.
+    name, in: the worker that did that step, and the epoch.
+    left_out, links: workers excluded from the run, and the failing connections; on a separate line.
+    clock: the epoch's start in virtual seconds; simulations only.
+    time: seconds since 1970; real workers only.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ _GRACE = 10.0  # seconds in which workers may end before they are killed
 
 @dataclass(frozen=True)
 class Options:
-    """How an elastic run is executed.
+    """The options of an elastic run.
 
     Args:
         minimum: the quorum, without which training pauses; None for more than half of the workers.
         respawn: replace each worker that fails.
         host: the address that the coordinator listens on; workers of other machines can join if they can reach it.
-        prefix: returns what precedes the command of a worker, by its number, e.g. to start it in a network namespace.
-        log: called with a line of text for each worker that leaves or joins.
-        progress: called with the steps done.
+        prefix: function from a worker's number to a prefix of its command, e.g. to start it in a network namespace.
+        log: callback that receives a line of text for each worker that leaves or joins.
+        progress: callback that receives the number of completed steps.
     """
 
     minimum: int | None = None
@@ -85,7 +85,7 @@ def quorum_of(size: int, minimum: int | None) -> int:
 
 
 def coordinate(where: Path, size: int, minimum: int, options: Options) -> dict[str, Any]:
-    """Start the workers of a run whose folder exists, and supervise them to its end.
+    """Start the workers of an elastic run whose folder exists, and supervise them until the run ends.
 
     Returns:
         The run's result, with three more entries than other runs have: `epochs`, the number of membership epochs;
@@ -150,7 +150,7 @@ class _Workers:
         private: a folder to which workers report their errors.
         read: the number of events read from the store.
         epoch: the event of the last membership epoch.
-        heartbeats: of its members, and when they last changed.
+        heartbeats: the last heartbeat values of the epoch's members, and the time at which they last changed.
     """
 
     where: Path
@@ -163,6 +163,7 @@ class _Workers:
     heartbeats: tuple[list[bytes], float] = ([], 0.0)
 
     def start(self) -> None:
+        """Start one more worker process on this machine."""
         number = len(self.processes)
         words = ["-m", "quorate", "member", self.coordinator.address, "--number", str(number)]
         environment = {"QUORATE_ERRORS": str(self.private), "TORCH_CPP_LOG_LEVEL": "FATAL"}
@@ -197,7 +198,7 @@ class _Workers:
         self._read_events()
 
     def _read_events(self) -> None:
-        """Log new events of the workers."""
+        """Append the workers' new events from the store to `events.jsonl`, and report the progress."""
         store = self.coordinator.store
         while store.check([f"event/{self.read + 1}"]):
             self.read += 1
@@ -219,7 +220,7 @@ class _Workers:
         return bool(keys) and now - self.heartbeats[1] < _GRACE
 
     def _relevant(self, event: dict[str, Any]) -> bool:
-        """Return whether an event belongs in the log; report a change of the members to the user."""
+        """Track an event, report membership changes to the user, and return whether the event belongs in the log."""
         if "epoch" in event:
             before, now = self.epoch.get("members", event["members"]), event["members"]
             event["left"] = [name for name in before if name not in now]
@@ -235,7 +236,7 @@ class _Workers:
         changes = [f"{', '.join(self.epoch[change])} {change}" for change in ("left", "joined") if self.epoch[change]]
         self.options.log(
             f"step {event['step']}: {' and '.join(changes) or 'the same workers reconnected'};"
-            f" {len(self.epoch['members'])} workers go on after {event['stall']:.2f} s"
+            f" {len(self.epoch['members'])} workers continue after {event['stall']:.2f} s"
         )
         return True
 
@@ -256,7 +257,7 @@ class _Workers:
                     process.wait()
 
     def root_cause(self) -> QuorateError:
-        """Return why no worker is left in an unfinished run: a worker's own error if there is one."""
+        """Return the error that explains why an unfinished run has no workers left, preferring a worker's own error."""
         errors: list[tuple[bool, QuorateError]] = []
         for number in self.processes:
             path = self.private / f"error-{number}.json"

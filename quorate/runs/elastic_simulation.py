@@ -1,4 +1,4 @@
-"""Simulated runs with scheduled faults: which of them a recipe survives, and how elastic runs are recorded.
+"""Simulates runs with scheduled faults: checks that a recipe survives them, and records elastic runs.
 
 Either the program itself tolerates departures (`Plan.fault_tolerant`), or the run is elastic: the program restarts in a
 new epoch whenever the members change. Real processes do the same. Membership changes are logged, and written to
@@ -36,7 +36,7 @@ from quorate.training.elastic_sampler import ElasticTraining
 
 
 def possible_schedule(recipe: Recipe, size: int) -> FaultSchedule:
-    """Return the fault schedule of a recipe with events.
+    """Build the fault schedule from the recipe's cluster events, and check that the program can survive it.
 
     Raises:
         RecipeError: if the events contradict one another, or the program can't continue after them.
@@ -66,7 +66,7 @@ def possible_schedule(recipe: Recipe, size: int) -> FaultSchedule:
     partition = recipe.tables["partition"]["name"]
     if partition != "iid":
         raise RecipeError(
-            f"when the workers change, the samples are divided anew, so the partition `{partition}` can't be kept",
+            f"when the workers change, the samples are redistributed, so the partition `{partition}` can't be kept",
             'name = "iid" in [partition]',
         )
     for time, workers in schedule.sizes():
@@ -77,7 +77,9 @@ def possible_schedule(recipe: Recipe, size: int) -> FaultSchedule:
 
                 topology_checks.row(recipe.program.keywords["topology"], 0, workers, 0)
         except RecipeError as error:
-            raise RecipeError(f"with the {workers} workers from {time:g} s on: {error.problem}", error.hint) from error
+            raise RecipeError(
+                f"with the {workers} workers that are present from {time:g} s: {error.problem}", error.hint
+            ) from error
     return schedule
 
 
@@ -93,14 +95,14 @@ class MembershipRecorder:
         self._recorded = [each["left"] for each in events]
 
     def leave(self, rank: int, now: float) -> None:
-        """Record and log a departure; a resumed run comes to some a second time."""
+        """Record and log a worker's departure; departures that a resumed run repeats are not logged twice."""
         self._record.leave(rank, now)
         self._present -= 1
         left = [f"rank {rank}"]
         if left not in self._recorded:
             step = self._record.steps
             _append(self._where, {"step": step, "clock": now, "left": left, "joined": []})
-            self._log(f"step {step}: {left[0]} left; {self._present} workers go on")
+            self._log(f"step {step}: {left[0]} left; {self._present} workers continue")
 
 
 class _EpochRecorder:
@@ -127,6 +129,7 @@ class _EpochRecorder:
             self._drop_events_after(*resumed)
 
     def _drop_events_after(self, saved: Checkpoint, epoch: EpochState) -> None:
+        """Remove from `events.jsonl` the events that happened after the checkpoint from which the run resumes."""
         events = read_lines(self._where / "events.jsonl")
         epochs = [each for each in events if "epoch" in each and int(each["epoch"]) <= epoch.number]
         stalls = [each for each in events if "stall" in each and each["step"] <= saved.step]
@@ -134,7 +137,7 @@ class _EpochRecorder:
         _write(self._where, sorted(epochs + stalls, key=lambda each: int(each.get("epoch", each.get("in", 0)))))
 
     def begin_epoch(self, epoch: EpochState) -> Recorder:
-        """Return the recorder of an epoch."""
+        """Close the previous membership epoch's recorder, and return a new one for this epoch."""
         facts = self._resumed.facts[-1] if self._resumed is not None else self._record.facts() if self._record else {}
         resuming, self._resumed = self._resumed is not None, None
         self.close()
@@ -154,6 +157,7 @@ class _EpochRecorder:
         return self._record
 
     def _record_members(self, epoch: EpochState) -> None:
+        """Append the epoch's members, and who left, joined or stayed, to `events.jsonl`."""
         before = self._members or epoch.members
         event = {
             "epoch": str(epoch.number),
@@ -173,7 +177,7 @@ class _EpochRecorder:
         """Record and log the first step of an epoch."""
         name = f"rank {epoch.members[0]}"
         _append(self._where, {"stall": stall, "step": step, "name": name, "in": str(epoch.number)})
-        self._log(f"step {step}: {self._changes}; {len(epoch.members)} workers go on after {stall:.2f} s")
+        self._log(f"step {step}: {self._changes}; {len(epoch.members)} workers continue after {stall:.2f} s")
 
     def is_complete(self, step: int) -> bool:
         """Return whether all members have committed a step."""
@@ -181,12 +185,12 @@ class _EpochRecorder:
 
     @property
     def record(self) -> RunRecorder:
-        """That of the last epoch."""
+        """The recorder of the current epoch."""
         assert self._record is not None
         return self._record
 
     def best(self, parameters: Any) -> Any:
-        """Return the run's result; see `RunRecorder.best`."""
+        """Return the parameters that are the run's result; see `RunRecorder.best`."""
         return self.record.best(parameters)
 
     @property
@@ -195,7 +199,7 @@ class _EpochRecorder:
         return self.record.has_selected
 
     def finish(self, parameters: Any) -> dict[str, float]:
-        """Save the result, and evaluate it."""
+        """Save the final parameters, and return their test metrics."""
         return self.record.finish(parameters)
 
     def write_result(
@@ -223,15 +227,15 @@ def simulate(run: OpenRun, schedule: FaultSchedule, batching: Batching) -> dict[
     """Simulate an elastic run, from its last checkpoint if there is one.
 
     Returns:
-        The run's result, and in addition: `epochs`, their number; `stalls`, the virtual seconds without training at
-        each membership change; and `samples`, the number of those used.
+        The run's result, and in addition: `epochs`, the number of membership epochs; `stalls`, the virtual seconds
+        without training at each membership change; and `samples`, the number of samples used.
     """
     trace, resumed = Trace(schedule.size), checkpoint.latest(run.where / "checkpoints", 1)
     try:
         epoch = epoch_of(resumed.step, resumed.shared, resumed.own) if resumed is not None else None
     except KeyError as error:
         raise QuorateError(
-            f"the checkpoint in `{run.where}` is not of an elastic simulation: it lacks {error}"
+            f"the checkpoint in `{run.where}` does not come from an elastic simulation: it lacks {error}"
         ) from error
     run.members_change, training = True, run.training
     assert isinstance(training, ElasticTraining)
@@ -257,12 +261,12 @@ def play(
     cluster: Cluster | None = None,
     epoch: EpochState | None = None,
 ) -> list[Any]:
-    """Run a program on machines that leave and join, and return what a rank of the last epoch has returned.
+    """Simulate a program on machines that leave and join, and return the result of one rank of the last epoch.
 
     Args:
-        training: of the program.
-        cluster: in place of the recipe's.
-        epoch: where the run resumes; None for the start.
+        training: the prepared task that the program trains.
+        cluster: a cluster to use instead of the recipe's.
+        epoch: the state from which the run resumes; None to start from the beginning.
     """
     simulator = ElasticSimulator(
         cluster or recipe.cluster,
@@ -279,11 +283,11 @@ def play(
 
 
 class RecordedEpochs(NullRecorder):
-    """Passes on what the members of all epochs commit to one recorder, which has no state to restore.
+    """Forwards the commits of all membership epochs to one recorder, which has no state to restore.
 
     Args:
-        recorder: whose ranks are the machines.
-        layout: of the model.
+        recorder: the target recorder; its ranks are the machines.
+        layout: the model's parameter layout.
     """
 
     def __init__(self, recorder: Recorder, layout: object) -> None:
@@ -293,7 +297,7 @@ class RecordedEpochs(NullRecorder):
         self._committed = Counter[int]()
 
     def begin_epoch(self, epoch: EpochState) -> Recorder:
-        """Return the recorder of an epoch."""
+        """Reset the commit counts for a new membership epoch, and return this object as its recorder."""
         self._epoch = epoch
         self._committed.clear()
         return self
@@ -324,7 +328,7 @@ class RecordedEpochs(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
-        """Count a machine's step, and pass it on."""
+        """Count a machine's committed step, and forward it to the wrapped recorder."""
         self._committed[step] += 1
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)
 
@@ -336,7 +340,7 @@ class DividedSamples:
         self._training, self._recipe, self.samples_used = training, recipe, training.samples_used
 
     def divide(self, step: int, position: int, size: int) -> None:
-        """Divide the samples from a position on."""
+        """Redistribute the samples from `position` onwards among the training ranks of `size` members."""
         self._training.divide(step, position, [0] * self._recipe.plan(size).trainers)
 
 
@@ -345,6 +349,7 @@ def _named(ranks: Iterable[int]) -> list[str]:
 
 
 def _changes(event: Mapping[str, Any]) -> str:
+    """Describe which workers left or joined in a membership event."""
     changes = [f"{', '.join(event[what])} {what}" for what in ("left", "joined") if event[what]]
     return " and ".join(changes) or "the same workers restarted"
 

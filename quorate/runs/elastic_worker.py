@@ -1,4 +1,4 @@
-"""One worker of an elastic run: it gets the recipe from the coordinator, and takes part to the end of the run."""
+"""One worker of an elastic run: it gets the recipe from the coordinator, and trains until the run ends."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def require_elastic(recipe: Recipe, size: int) -> None:
     """
     if recipe.tables["partition"]["name"] != "iid":
         raise RecipeError(
-            "an elastic run divides the samples anew in each epoch, which the partition"
+            "an elastic run redistributes the samples whenever the workers change, which the partition"
             f" `{recipe.tables['partition']['name']}` does not allow",
             'name = "iid" in [partition]',
         )
     if recipe.processes.device != "cpu":
-        raise RecipeError("an elastic run uses gloo, on the CPU", 'device = "cpu" in [processes]')
+        raise RecipeError("an elastic run supports only the CPU, because it uses gloo", 'device = "cpu" in [processes]')
     name = recipe.tables["program"]["name"]
     if recipe.plan(size).uses_point_to_point:
         raise RecipeError(
@@ -69,7 +69,7 @@ def training_of(recipe: Recipe, data: Path | None) -> ElasticTraining:
 
 
 def with_all_data(recipe: Recipe, training: PreparedTask) -> ElasticTraining:
-    """Return the training of workers that each have access to all data, of a task that is loaded."""
+    """Convert a loaded task to an `ElasticTraining`, in which every worker has access to all data."""
     if isinstance(training, ElasticTraining):
         return training
     return ElasticTraining(training.task, training.rand, recipe.tables["program"].get("batch", 32))
@@ -79,10 +79,10 @@ class ElasticMember:
     """This process as a worker of an elastic run.
 
     Args:
-        address: the coordinator's.
-        batch: its own batch size; 0 for the recipe's.
+        address: the coordinator's address.
+        batch: this worker's batch size; 0 for the recipe's.
         data: the folder of data sets; None: the same as that of the initial workers.
-        own_terminal: whether its terminal is another one than the coordinator's.
+        own_terminal: whether this worker runs in a different terminal than the coordinator.
 
     Raises:
         QuorateError: if there is no coordinator at the address, or its description of the run is invalid.
@@ -129,7 +129,7 @@ class ElasticMember:
             return False
 
     def _checkpoint(self) -> CommittedState:
-        """Return the state of the run's last checkpoint; that of a new run if there is none."""
+        """Load the state of the run's last checkpoint, or return an empty state if there is none."""
         saved = checkpoint.latest(self.where / "checkpoints", 1) if self.writes else None
         if saved is None:
             return nothing_committed()
@@ -140,7 +140,7 @@ class ElasticMember:
         return CommittedState(StateVersion(0, 0, saved.step), int(position), shared, own, max(clock))
 
     def run(self) -> None:
-        """Take part to the end of the run.
+        """Train as a member of the elastic run until it ends.
 
         Raises:
             RunError: if this worker can't continue.
@@ -162,7 +162,9 @@ class ElasticMember:
 
     @contextmanager
     def _registered(self) -> Iterator[None]:
-        """Hold a lock on the run's folder, on which the coordinator of a resumed run waits."""
+        """Hold a shared lock in the run folder, so that the coordinator of a resumed run waits for this worker to
+        end.
+        """
         with locks.locked(self.where / "members", shared=True) if self.writes else nullcontext():
             yield
 
@@ -183,7 +185,7 @@ class ElasticMember:
 
     @contextmanager
     def record_epoch(self, epoch: Epoch, committed: CommittedState, trace: Trace) -> Iterator[Recorder]:
-        """Record the steps on rank 0 only."""
+        """Provide the recorder for a membership epoch; only rank 0 records steps, other ranks get a `NullRecorder`."""
         self._trace, self._records = trace, None
         if epoch.rank != 0:
             yield NullRecorder()
@@ -203,6 +205,7 @@ class ElasticMember:
         write_atomically(self.where / "run.json", json.dumps(self._facts).encode())
 
     def _facts_now(self) -> dict[str, Any]:
+        """Return the current trace and wall time, as stored with a checkpoint."""
         return {"trace": self._trace.state(), "wall_seconds": self._trace.seconds, "interval": []}
 
     def finish(self, node: ElasticNode, parameters: Tensor) -> None:
@@ -227,6 +230,6 @@ class ElasticMember:
 
 
 def record_failure(member: ElasticMember, error: QuorateError) -> None:
-    """Record in the run's folder that the run has failed, in place of a coordinator that has ended."""
+    """Mark the run as failed in its folder, on behalf of a coordinator that has already exited."""
     if member.writes and run_folder.read(member.where)["status"] == "running":
         run_folder.failed(member.where, error)

@@ -21,13 +21,13 @@ class Energy(TypedDict):
     """The entry `energy` of a run's result.
 
     Args:
-        joules: of the machines and the network.
-        machine_joules: of the machines.
-        network_joules: of the network; always modelled.
-        money: for electricity, rent and traffic; None if no machine has a `price`.
-        currency: of `money`, as [cluster] names it; None if it does not.
-        grams: of CO2 equivalents.
-        source: of the machines' joules: "measured" by their processors, or "modelled" from the power in [cluster].
+        joules: total energy of the machines and the network.
+        machine_joules: energy of the machines.
+        network_joules: energy of the network; always modelled.
+        money: cost of electricity, rent and traffic; None if no machine has a `price`.
+        currency: the currency of `money`, as named in [cluster]; None if not given.
+        grams: emissions in grams of CO2 equivalents.
+        source: origin of `machine_joules`: "measured" by the processors, or "modelled" from the power in [cluster].
     """
 
     joules: float
@@ -40,11 +40,11 @@ class Energy(TypedDict):
 
 
 def energy(cluster: Cluster, trace: Mapping[str, Any]) -> Energy:
-    """Return the energy of a run.
+    """Compute the energy use, cost and CO2 emissions of a run.
 
     Args:
-        trace: the summary of the whole run. Of each worker, `computing_seconds`, `sent_bytes` and `away_seconds` count;
-            and `measured_joules` of its host, if all workers have them.
+        trace: the summary of the whole run. Each worker's `computing_seconds`, `sent_bytes` and `away_seconds` are
+            used, and its host's `measured_joules` if all workers report them.
     """
     workers: Sequence[Mapping[str, Any]] = trace["workers"]
     measured = _shares_of_hosts(workers)
@@ -74,7 +74,7 @@ def energy(cluster: Cluster, trace: Mapping[str, Any]) -> Energy:
 
 
 def is_known(trace: Mapping[str, Any]) -> bool:
-    """Return whether a trace records computation; the server of a real federation does not know that of its clients."""
+    """Return whether a trace records any computation; a real federation's server does not see its clients' work."""
     return any(worker["computing_seconds"] or worker["samples"] for worker in trace["workers"])
 
 

@@ -1,4 +1,4 @@
-"""The energy that this machine's processors and memory measure themselves: Intel's and AMD's RAPL, as Linux shows it.
+"""Reads the energy counters of this machine's processors and memory: Intel's and AMD's RAPL, through Linux.
 
 Linux kernel documentation, "Power Capping Framework". The counters are those of the whole machine, and start again from
 zero at `max_energy_range_uj`, some minutes to hours apart. Most systems let only root read them.
@@ -14,10 +14,10 @@ _INTERVAL = 10.0  # seconds between two readings, far fewer than a counter takes
 
 
 class EnergyCounters:
-    """The joules that this machine has used since the object was made.
+    """Measures the joules that this machine has used since the object was created.
 
     Args:
-        folder: of the counters.
+        folder: the sysfs folder that contains the counters.
     """
 
     def __init__(self, folder: Path = POWERCAP) -> None:
@@ -35,16 +35,16 @@ class EnergyCounters:
             self._joules = None
 
     def resume(self, before: float | None) -> None:
-        """Add the joules of the run before it was resumed; None: they are not known, and neither is the sum."""
+        """Add the joules that the run used before it was resumed; None (unknown) makes the total unknown too."""
         self._joules = None if before is None or self._joules is None else self._joules + before
 
     def update(self) -> None:
-        """Read the counters if the last reading is some time ago; to be called often, so that no end is missed."""
+        """Read the counters if the last reading is 10 s old; call this often, so that no wraparound is missed."""
         if self._joules is not None and time.monotonic() - self._read >= _INTERVAL:
             self.joules()
 
     def joules(self) -> float | None:
-        """Read the counters, and return the sum; None if this machine has none, or keeps them from this user."""
+        """Read the counters and return the total joules; None if they are missing or this user may not read them."""
         if self._joules is None:
             return None
         self._read = time.monotonic()
@@ -59,7 +59,7 @@ class EnergyCounters:
 
 
 def _zones(folder: Path) -> list[Path]:
-    """Return the counters that overlap with no others: of each processor, and of memory, which processors leave out."""
+    """Return the non-overlapping RAPL zones: each processor package, and DRAM, which the packages exclude."""
     return [
         zone
         for zone in sorted(folder.glob("intel-rapl:*"))

@@ -16,11 +16,11 @@ class EvaluationFollower:
 
     Args:
         folder: The folder of the run.
-        callback: Receives the step and the other values of the line; those that are not finite are NaN.
+        callback: A function that receives the step and the line's other values; non-finite values are NaN.
         metrics: The names of the task's metrics.
-        may_end: Returns whether the run may end at a step. The evaluation of its result would then replace that line,
-            so the line is held back until the run has continued or ended.
-        progress: Receives the steps done and the last evaluation, on each call of `poll`.
+        may_end: A function that returns whether the run may end at a step. The final evaluation would then replace that
+            line, so the line is held back until the run has continued or ended.
+        progress: A function that receives the completed steps and the last evaluation, on each call of `poll`.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class EvaluationFollower:
         self._is_due = False
 
     def update(self, step: int, measures: dict[str, float]) -> None:
-        """Take note of a step of a simulation; this is the run's progress callback."""
+        """Report a simulated step's progress and deliver new evaluations; this is the run's progress callback."""
         self._progress(step, measures)
         is_new, self._measures = measures is not self._measures, measures
         if self._callback is not None and (is_new or self._is_due):
@@ -69,6 +69,7 @@ class EvaluationFollower:
             self._deliver(lines[-1]["step"], lines)
 
     def _deliver(self, until: int, lines: list[dict[str, Any]] | None = None) -> None:
+        """Call the callback for each evaluation not yet handled, up to and including step `until`."""
         for line in read_tail(metrics_path(self._folder, 0), self._step) if lines is None else lines:
             if self._step < line["step"] <= until:
                 self._step = line["step"]
@@ -77,4 +78,5 @@ class EvaluationFollower:
 
 
 def _values(line: dict[str, Any]) -> dict[str, float]:
+    """Return a metrics line without its step, with None replaced by NaN."""
     return {name: nan if value is None else value for name, value in line.items() if name != "step"}

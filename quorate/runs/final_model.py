@@ -45,9 +45,9 @@ class Final(NamedTuple):
     """A trained model.
 
     Args:
-        module: in evaluation mode.
-        task: what it was trained for.
-        run: the folder.
+        module: the trained module, in evaluation mode.
+        task: the task that it was trained on.
+        run: the run folder.
         client: the client of a personal model; None: the global model.
     """
 
@@ -64,7 +64,7 @@ def load(run: Path, data: Path | None = None, client: int | None = None, *, need
         run: the run's folder.
         data: the folder of data sets, if it has moved.
         client: the client of a personal model; None: the global model.
-        needs_data: the data are read, too; some tasks know their model without them.
+        needs_data: whether to read the data too; some tasks can build their model without them.
 
     Raises:
         QuorateError: if the run has not finished, its task can't be loaded any more, its parameters don't fit the
@@ -99,7 +99,7 @@ def load_for_inputs(run: Path, data: Path | None = None, client: int | None = No
 
 
 def _with_shapes(final: Final) -> Final:
-    """Return a model whose test data show the shapes of inputs and targets, even if its data are absent."""
+    """Return the model with placeholder test data that give the input and target shapes, if its data are absent."""
     train = final.task.train
     return final._replace(task=replace(final.task, test=Data(train.x, train.y))) if train.absent else final
 
@@ -117,7 +117,7 @@ def _load(
     run_folder.recorded_result(run)
     if facts["engine"] == "federation" and not (run / "parameters.safetensors").exists():
         raise RunError(
-            f"`{run}` is of a server, and its clients alone have the model", "name the run's folder of a client"
+            f"`{run}` is a server's run folder, and only the clients have the model", "name a client's run folder"
         )
     recipe, size = recipe or run_folder.recipe_of(run), int(facts["workers"])
     if recipe.base_model is not None and recipe.base_model.frozen_stored:  # they are read from the run below
@@ -152,7 +152,7 @@ def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int 
 
 
 def move_to(final: Final, device: str) -> None:
-    """Move a trained model to a device; inputs follow it batch by batch, and outputs return to the CPU.
+    """Move a trained model to a device; inputs are moved there batch by batch, and outputs return to the CPU.
 
     Raises:
         RecipeError: if the device lacks the model's dtype, or the memory for it.
@@ -193,15 +193,15 @@ def _read(path: Path) -> dict[str, Tensor]:
         return load_file(path)
     except (SafetensorError, OSError) as error:
         raise DataError(
-            f"`{path}` can't be read: {error}", "copy it again, if it was copied: it may be cut short"
+            f"`{path}` can't be read: {error}", "if the file was copied, copy it again: it may be truncated"
         ) from error
 
 
 def checked_inputs(final: Final, x: Tensor) -> Tensor:
-    """Return inputs (n, ...) in the model's dtype.
+    """Check inputs (n, ...) against the shape and dtype of the task's inputs, and return them in the model's dtype.
 
     Raises:
-        DataError: if they are not like the task's.
+        DataError: if they don't match the task's inputs.
     """
     like = _example(final)
     if not isinstance(like, Tensor):
@@ -218,21 +218,25 @@ def checked_inputs(final: Final, x: Tensor) -> Tensor:
 
 
 def _question(x: Tensor, like: Tensor) -> None:
-    """Warn of inputs for which the model computes something, but nothing that makes sense."""
+    """Warn about inputs that contain NaN or infinity, or integer inputs that are far larger than the task's."""
     if x.is_floating_point():
         strange = int((~x.isfinite()).reshape(len(x), -1).any(dim=1).sum())
         text = f"{strange} of {len(x)} inputs hold a NaN or an infinity" if strange else ""
     else:
         most, usual = float(x.float().abs().max()), float(like.float().abs().max())
         differ = like.is_floating_point() and most > 100 * usual > 0
-        text = f"the inputs reach {most:g}, and those of the task {usual:.3g}: scale them alike" if differ else ""
+        text = (
+            f"the inputs reach {most:g}, but the task's reach only {usual:.3g}: scale them in the same way"
+            if differ
+            else ""
+        )
     if text:
         warnings.warn(QuorateWarning(text), stacklevel=3)
 
 
 @torch.no_grad()
 def outputs(final: Final, x: Tensor) -> Tensor:
-    """Return the model's outputs for inputs (n, ...) like the task's.
+    """Run the model on inputs (n, ...) in batches, and return its outputs on the CPU.
 
     Raises:
         DataError: if the inputs are not like the task's.
@@ -245,10 +249,10 @@ def outputs(final: Final, x: Tensor) -> Tensor:
 
 
 def predictions(final: Final, output: Tensor) -> Tensor:
-    """Return the most likely classes, where the targets are classes; else the outputs themselves.
+    """Convert model outputs to the most likely classes if the targets are classes; otherwise return them unchanged.
 
     Args:
-        output: see `class_dimension`.
+        output: the model's outputs; see `class_dimension`.
     """
     _, y = next(iter(final.task.test.batches(2)))
     if y.is_floating_point() or output.dim() != y.dim() + 1:
@@ -258,29 +262,29 @@ def predictions(final: Final, output: Tensor) -> Tensor:
 
 
 def measures(final: Final, output: Any, y: Tensor) -> dict[str, float]:
-    """Return the task's loss and metrics on targets (n, ...).
+    """Compute the task's loss and metrics from the model's output and the targets (n, ...).
 
     Args:
-        output: what the model returns.
+        output: the model's return value.
 
     Raises:
-        DataError: if they are not like the task's.
+        DataError: if the targets don't match the task's.
     """
     try:
         y = y.to(next(iter(final.task.test.batches(2)))[1].dtype)
         values = {"loss": float(final.task.loss(output, y))}
         return values | {name: float(metric(output, y)) for name, metric in final.task.metrics.items()}
     except Exception as error:
-        raise DataError(f"targets, {_described(y)}, are not like the task's: {short(error)}") from error
+        raise DataError(f"the targets ({_described(y)}) don't match the task's: {short(error)}") from error
 
 
 class Predictions(NamedTuple):
-    """What a model predicts.
+    """A model's predictions, outputs and metrics on a sequence of batches.
 
     Args:
-        predictions: for some samples each, (n, ...).
-        outputs: the model's, of the same samples; nothing if they are not kept.
-        measures: loss and metrics of all samples; nothing without targets.
+        predictions: the predictions (n, ...) of each batch.
+        outputs: the model's outputs for each batch; empty if they are not kept.
+        measures: the loss and metrics over all samples; empty without targets.
     """
 
     predictions: list[Tensor]
@@ -294,11 +298,11 @@ class Predictions(NamedTuple):
 
 
 def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: bool = False) -> Predictions:
-    """Return the predictions for some samples after the others.
+    """Collect the predictions and metrics from a sequence of batches of model outputs.
 
     Args:
-        pieces: what the model returns, and the targets, if they are known.
-        keep: whether the outputs are needed.
+        pieces: for each batch, the model's return value and the targets, or None if they are unknown.
+        keep: whether to keep the outputs too.
 
     Raises:
         DataError: if targets are not like the task's.
@@ -306,6 +310,7 @@ def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: b
     found = Predictions([], [], {})
 
     def with_targets() -> Iterator[tuple[Any, Tensor]]:
+        """Store each batch's predictions, and yield the batches that have targets."""
         for piece in pieces:
             tensor = logits(piece[0])
             found.predictions.append(predictions(final, tensor))
@@ -326,7 +331,7 @@ def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: b
 
 
 def in_one_piece(found: Predictions) -> tuple[Tensor, Tensor]:
-    """Return all outputs and all predictions.
+    """Concatenate the outputs and the predictions of all batches.
 
     Raises:
         DataError: if sequences are longer in some batches than in others.
@@ -364,7 +369,9 @@ def to_pretrained(final: Final, where: Path) -> Path:
     """
     save: Any = getattr(final.module, "save_pretrained", None)
     if save is None:
-        raise RunError("the model has no `save_pretrained`, as those of `transformers` have", "--format safetensors")
+        raise RunError(
+            "the model has no `save_pretrained` method, as `transformers` models have", "--format safetensors"
+        )
     is_exported = getattr(final.module, "is_exported", None)
     for name in first_steps(final.module, final.task.unfreeze):
         if is_exported is not None and not is_exported(name):
@@ -435,8 +442,8 @@ class _Logits(nn.Module):
     """A model whose output is one tensor, and whose arguments have names, as exporters need it.
 
     Args:
-        names: of the arguments. torch can't describe the shapes of several that a model takes as `**kwargs`, as those
-            of `peft` do: pytorch/pytorch issue 150022.
+        names: the argument names. torch can't describe the shapes of several arguments that a model takes as
+            `**kwargs`, as `peft` models do: pytorch/pytorch issue 150022.
     """
 
     def __init__(self, model: nn.Module, names: Iterable[str]) -> None:
@@ -452,7 +459,7 @@ class _Logits(nn.Module):
 
 
 def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any], Any]:
-    """Return a copy of the model, its arguments for two samples, and which of their dimensions may differ."""
+    """Return an exportable copy of the model, example arguments for two samples, and their dynamic dimensions."""
     from quorate.tasks.models.frozen_weights import decode_weights
 
     copied = copy.deepcopy(final.module)
@@ -470,12 +477,12 @@ def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any],
 
 
 def _example(final: Final) -> Any:
-    """Return the inputs of two samples: a tensor, or several."""
+    """Return the inputs of two test samples: one tensor, or several."""
     return next(iter(final.task.test.batches(2)))[0]
 
 
 def _arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
-    """Return arguments of the module for two samples, and which of their dimensions may differ: the first."""
+    """Return the module's args and kwargs for two samples, and their dynamic dimensions: the batch dimension."""
     like, free = _example(final), {0: torch.export.Dim.DYNAMIC}
     if isinstance(like, Mapping):
         return (), dict(like), dict.fromkeys(like, free)
@@ -484,7 +491,7 @@ def _arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
 
 
 def outputs_on_test_data(final: Final) -> Iterator[tuple[Any, Tensor]]:
-    """Yield what the model returns for the task's test data, and their targets; see `outputs_on`."""
+    """Yield the model's output and the targets for each batch of the task's test data; see `outputs_on`."""
     objective, test, device = Objective(final.module, final.task.loss, 0.0), final.task.test, find_device(final.module)
     yield from outputs_on(objective, test.batches(samples_at_once(objective, test, device)), device)
 

@@ -1,7 +1,7 @@
-"""A run's folder on the machines of a cluster without a common file system: each has a copy.
+"""Keeps a copy of the run folder on each machine of a cluster that has no shared file system.
 
-A copy holds the checkpoints of the ranks that run there; the entry `rank` of its `run.json` is the one that writes to
-`run.json`. The folder of rank 0, which has no such entry, gets the result.
+A copy holds the checkpoints of the ranks that run there; the entry `rank` of its `run.json` names the rank that writes
+to that file. The folder of rank 0, which has no such entry, gets the result.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _POLL = 0.05  # seconds between two reads of the store
 
 
 class Copy(NamedTuple):
-    """What a machine has of a run.
+    """A summary of one machine's copy of a run folder.
 
     Args:
-        facts: of `run.json`; {} if there is no run.
+        facts: the content of `run.json`; {} if there is no run.
         recipe: the text of `recipe.toml`.
-        step: of the last checkpoint of which it has a file.
+        step: the step of the latest checkpoint for which the machine has a file.
     """
 
     facts: dict[str, Any]
@@ -39,7 +39,7 @@ class Copy(NamedTuple):
 
 
 def own_copy(where: Path) -> Copy:
-    """Return what this machine has of a run."""
+    """Summarise this machine's copy of a run folder."""
     if not (where / "run.json").exists():
         return Copy({}, "", 0)
     facts = run_folder.read(where)
@@ -49,31 +49,33 @@ def own_copy(where: Path) -> Copy:
 
 
 def exchanged(store: Store, rank: int, size: int, mine: Copy, timeout: float) -> list[Copy]:
-    """Return what all machines have of a run, by rank.
+    """Exchange the summaries of the run folder among all ranks through the store, and return them by rank.
 
     Raises:
-        RunError: if none has one, or they are copies of different runs.
+        RunError: if no machine has the run, or the folders belong to different runs.
     """
     store.set(f"copy/{rank}", json.dumps(mine))
     keys = [f"copy/{each}" for each in range(size)]
-    _wait(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have named their copies of the run")
+    _wait(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have reported their copies of the run")
     copies = [Copy(*json.loads(store.get(key))) for key in keys]
     began = {str(copy.facts["started"]): other for other, copy in enumerate(copies) if copy.facts}
     if not began:
-        raise RunError("no machine has a run folder of this name", "type the folder that `quorate run` has named")
+        raise RunError("no machine has a run folder of this name", "give the folder that `quorate run` printed")
     if len(began) > 1:
         runs = ", ".join(f"that of rank {other} began at {when}" for when, other in sorted(began.items()))
-        raise RunError(f"the machines have folders of different runs: {runs}", "move away those that are not meant")
+        raise RunError(
+            f"the machines have folders of different runs: {runs}", "move the folders of the other runs away"
+        )
     return copies
 
 
 def newest(copies: list[Copy]) -> Copy:
-    """Return the copy with the last checkpoint; of equal ones, the first."""
+    """Return the copy with the latest checkpoint; the first one in case of a tie."""
     return max((copy for copy in copies if copy.facts), key=lambda copy: copy.step)
 
 
 def write(where: Path, copy: Copy, rank: int) -> None:
-    """Make a folder that of a rank."""
+    """Write a copy's `recipe.toml` and `run.json` to a folder, and mark the folder as belonging to `rank`."""
     where.mkdir(parents=True, exist_ok=True)
     write_atomically(where / "recipe.toml", copy.recipe.encode())
     facts = {name: each for name, each in copy.facts.items() if name != "rank"}
@@ -81,7 +83,7 @@ def write(where: Path, copy: Copy, rank: int) -> None:
 
 
 def publish(where: Path, store: Store) -> None:
-    """Have rank 0 show its folder to the others, which can then tell whether they have the same one."""
+    """Publish rank 0's run folder in the store, with a token by which other ranks can tell if they share it."""
     mark = token_hex(16)
     (where / "lock").write_text(mark)
     store.set("folder", json.dumps({"folder": str(where), "copy": own_copy(where), "mark": mark}))
@@ -95,11 +97,11 @@ def received(
     where: Path | None = None,
     check: Callable[[], None] = lambda: None,
 ) -> Path:
-    """Return the run's folder on this machine, which is a copy of rank 0's if they have no common file system.
+    """Wait for rank 0's run folder and return its path here; without a shared file system, create a copy first.
 
     Args:
-        where: the folder; None: of the same name as on rank 0.
-        check: raises an error if rank 0 can't begin the run.
+        where: the local folder; None: the same path as on rank 0.
+        check: function that raises an error if rank 0 can't begin the run.
     """
 
     def is_there() -> bool:
@@ -119,6 +121,7 @@ def received(
 
 
 def _wait(condition: Callable[[], bool], timeout: float, otherwise: str) -> None:
+    """Poll until the condition holds; after `timeout` seconds, raise PeerError with the text `otherwise`."""
     until = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > until:

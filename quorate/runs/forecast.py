@@ -1,4 +1,4 @@
-"""What a run will take, before it is started: memory, seconds, bytes, energy, money and CO2."""
+"""Forecasts what a run will cost before it starts: memory, time, bytes, energy, money and CO2."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ from quorate.training.prepared import PreparedTask
 
 
 def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-    """Forecast a run on the machines of the recipe's cluster; writes no files, and leaves the training as it is.
+    """Forecast a run on the machines of the recipe's cluster, without writing files or modifying `training`.
 
     Args:
         size: number of workers.
-        training: of so many workers, as `recipe.training` returns it with `divided=True`.
+        training: the task prepared for `size` workers, as `recipe.training` returns it with `divided=True`.
 
     Raises:
         QuorateError: if the recipe can't run, or its program has no setting for its length.
@@ -53,7 +53,7 @@ def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
 
 
 def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-    """Forecast what a step takes in the mean over whole periods of synchronisation, once a run is under way.
+    """Forecast the mean cost of one step in steady state, averaged over whole synchronisation periods.
 
     It is quicker than `forecast`, which adds what happens at a run's start, at its end and at checkpoints.
 
@@ -68,13 +68,13 @@ def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast
 
 
 class Checked(NamedTuple):
-    """What `quorate check` finds out about a run.
+    """The findings of `quorate check` about a run.
 
     Args:
         lines: (label, text) lines on the task, and on the time and the energy of the run.
         memory: The forecast of its memory; None if there is none.
-        shortages: A warning for each memory that it would exceed.
-        refusal: The error with which it would stop before it begins, because the model can't even be built here.
+        shortages: A warning for each memory limit that the run would exceed.
+        refusal: The error that would stop the run before it begins, because the model can't even be built here.
     """
 
     lines: Sequence[tuple[str, str]]
@@ -97,7 +97,7 @@ def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
 
 
 def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
-    """Forecast a run's memory. Unless its simulation would not fit here, check the task and forecast the time, too.
+    """Forecast a run's memory and, if its simulation fits on this machine, also check the task and forecast its time.
 
     Args:
         data: the folder of data sets.
@@ -113,7 +113,10 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
                 task = recipe.load_any_task(data)
             memory, refusal = forecast_unbuilt(recipe, task)
             if memory is not None and (refusal is not None or not _fits_here(memory)):
-                why = "not known, and the model is not tried, as the simulation does not fit into this machine's memory"
+                why = (
+                    "not known, and the model was not tested, because the simulation does not fit into this machine's"
+                    " memory"
+                )
                 return Checked([("forecast", why)], memory, list_shortages(recipe, memory), refusal)
             if not recipe.plan(size).divided:
                 require_transformer(recipe.tables["task"])
@@ -131,11 +134,12 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
 
 
 def _fits_here(memory: MemoryForecast) -> bool:
+    """Return whether the simulation fits into this machine's memory."""
     return memory.simulation.total <= limits.machine_memory()
 
 
 def _identify_weights(recipe: Recipe, task: Any) -> Any:
-    """Return a task that was loaded without the weights of its pretrained model, with their identity."""
+    """Add the identity of its pretrained base model to a task that was loaded without the weights."""
     table = recipe.tables["task"]
     for name in list_pretrained_models(table):
         from quorate.tasks.models.base_model import find_base_model
@@ -194,7 +198,7 @@ def _left_out(training: PreparedTask) -> list[tuple[str, str]]:
 
 @contextmanager
 def _threads(count: int) -> Iterator[None]:
-    """Let torch use so many threads, as a simulation does."""
+    """Set PyTorch's number of threads while the context lasts."""
     before = torch.get_num_threads()
     torch.set_num_threads(count)
     try:

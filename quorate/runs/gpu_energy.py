@@ -1,4 +1,4 @@
-"""The energy that a GPU measures itself, by NVIDIA's management library (NVML), which is part of the driver.
+"""Reads a GPU's energy counter through NVIDIA's management library (NVML), which is part of the driver.
 
 NVIDIA, "NVML API Reference Guide", `nvmlDeviceGetTotalEnergyConsumption`: since Volta.
 """

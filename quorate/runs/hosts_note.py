@@ -1,4 +1,4 @@
-"""`hosts.json` in the folder of a run that `--hosts` has started and that is not finished: where its state is."""
+"""`hosts.json`, which records in the folder of an unfinished `--hosts` run which machines hold its state."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from quorate.runs.run_folder import HOSTS_NOTE
 
 @dataclass(frozen=True)
 class HostsNote:
-    """Which machines keep a run.
+    """The record of which remote machines store a run.
 
     Args:
-        name: under which they keep it.
+        name: The name under which the machines store the run.
         hosts: The names of the machines, as ssh knows them.
-        copied: whether the folder on this machine has their last checkpoints.
+        copied: Whether the local folder has the machines' latest checkpoints.
     """
 
     name: str

@@ -23,10 +23,10 @@ from quorate.training.training import Training
 
 
 class InitialParameters:
-    """Moves a training's initial parameters to a file, if they are large and in the CPU's memory.
+    """Moves a task's initial parameters to a memory-mapped file, if they are large and in CPU memory.
 
     Args:
-        folder: The run's folder. The system's folder of temporary files is often in memory.
+        folder: The run folder, which holds the file; the system's temporary folder is often in memory.
     """
 
     def __init__(self, training: Training, folder: Path) -> None:
@@ -46,10 +46,11 @@ class InitialParameters:
         release_freed_memory()
 
     def make_writable(self, state: Tree) -> Tree:
-        """Return a program's state with a copy in place of the initial parameters, which are read-only."""
+        """Return a program's state with the read-only initial parameters replaced by a writable copy."""
         return {name: self._copy() if each is self._initial else each for name, each in state.items()}
 
     def _copy(self) -> Tensor:
+        """Return a writable copy of the initial parameters."""
         if self._file is None:
             return self._initial.clone()
         copy = torch.empty_like(self._initial)

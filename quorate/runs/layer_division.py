@@ -1,4 +1,4 @@
-"""How workers divide the layers of a recipe's model, in words, as `quorate check` prints it."""
+"""Describes, for `quorate check`, how the layers of a recipe's model are split across workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SHOWN = 3  # names
 
 
 def layer_division(recipe: Recipe) -> list[tuple[str, str]]:
-    """Return (label, text) lines on the layers that several workers divide; none if no layer is divided."""
+    """Return (label, text) lines on how each layer is split across workers; [] if no layer is split."""
     given = recipe.program.keywords
     mesh = given.get("mesh")
     if not isinstance(mesh, Mesh) or mesh.within == 1:
@@ -34,11 +34,11 @@ def layer_division(recipe: Recipe) -> list[tuple[str, str]]:
 
 
 def _held(layers: DividedLayers, segment: Segment) -> str:
-    """Return who has what of a segment."""
+    """Describe whether a segment of layers is split or replicated, and how many parameters each worker holds."""
     held = [sum(layers.numel(unit, share) for unit in segment.units) for share in layers.shares]
     if segment.is_divided:
         return f"divided into {' + '.join(map(units.count, held))} parameters"
-    return f"computed by all alike, {units.count(held[0])} parameters" if held[0] else "computed by all alike"
+    return f"replicated on all workers, {units.count(held[0])} parameters" if held[0] else "replicated on all workers"
 
 
 def _listed(names: list[str]) -> str:

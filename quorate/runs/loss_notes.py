@@ -16,14 +16,14 @@ _WITH_MEAN = ("synchronous_sgd", "sharded_sgd", "pipeline", "parameter_server")
 
 
 def joins_batches(recipe: Recipe) -> bool:
-    """Return whether a recipe's program computes the gradient of all workers' batches as that of one batch."""
+    """Return whether the recipe's program computes the same gradient as if all workers' batches were one batch."""
     name, settings = recipe.tables["program"]["name"], recipe.program.keywords
     is_synchronous = not settings.get("staleness") and settings.get("local_steps", 1) == 1
     return name in _ALWAYS or (name in _WITH_MEAN and is_synchronous and averages(recipe.exchange))
 
 
 def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:
-    """Return a sentence on how workers are weighted, if that differs from a plain loop on all their samples.
+    """Return a note on how workers' losses are weighted, if that differs from a plain loop over all their samples.
 
     Raises:
         RecipeError: if the loss can't be computed by a divided model.
@@ -37,7 +37,7 @@ def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:
         what, how = "is a sum over the samples", "averages the workers' sums"
     else:
         what = "is divided by a number of labels or a sum of weights"
-        how = "lets each worker divide by its own, and weights workers by their samples"
+        how = "lets each worker use its own divisor, and weights workers by their numbers of samples"
     where = ", where it chooses `local_sgd`," if name == "auto" else ""
     return [
         f"the loss {what}: `{name}`{where} {how}; `synchronous_sgd` with the aggregator `mean` computes the gradient of"

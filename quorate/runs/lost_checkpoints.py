@@ -1,4 +1,4 @@
-"""Checkpoints of which this folder lacks files: they are on other machines of a cluster, or were never written.
+"""Handles checkpoints whose files are partly missing here: they are on other machines, or were never written.
 
 If the whole state of a program is equal on all ranks, the files of one machine are enough.
 """
@@ -17,7 +17,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def last_complete(files: Collection[tuple[int, int]], writers: int) -> int | None:
-    """Return the last step of which all writers have a file; None if there is none.
+    """Return the last step for which all writing ranks have a checkpoint file; None if there is none.
 
     Args:
         files: (step, writer) of each file.
@@ -27,19 +27,19 @@ def last_complete(files: Collection[tuple[int, int]], writers: int) -> int | Non
 
 
 def lost_writers(files: Collection[tuple[int, int]], writers: int) -> list[int]:
-    """Return the writers without a file, if no checkpoint is complete but there are some."""
+    """Return the ranks that have no checkpoint file at all; [] if a checkpoint is complete or there are no files."""
     if not files or last_complete(files, writers) is not None:
         return []
     return sorted(set(range(writers)) - {writer for _, writer in files})
 
 
 def replace_lost(where: Path, recipe: Recipe, size: int, lost: Collection[int]) -> None:
-    """Write the files of lost ranks, whose state is that of a rank that is here.
+    """Recreate the checkpoint files of lost ranks from a surviving rank that has the same state.
 
-    Nothing is written if the run has been lost so early that it can as well begin again.
+    Nothing is written if the ranks were lost so early that the run can just as well start again.
 
     Raises:
-        RunError: if they had state of their own.
+        RunError: if the lost ranks had state of their own.
     """
     folder = where / "checkpoints"
     files = checkpoint.files(folder, size)
@@ -59,7 +59,7 @@ def lacking(where: Path, lost: Collection[int], state: Collection[str] = ()) -> 
     """Return the error of a run that can't continue without the checkpoints of some ranks.
 
     Args:
-        state: names of what only they hold, as far as it is known.
+        state: names of the state that only these ranks hold, as far as known.
     """
     one, held = len(lost) == 1, f" with their own {', '.join(f'`{name}`' for name in state)}" if state else ""
     return RunError(

@@ -1,4 +1,4 @@
-"""What a run costs each machine: bytes, computation and memory, in the mean over its workers and over its servers."""
+"""The mean cost of a run per worker and per server: bytes, computation and memory."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def machine_costs(recipe: Recipe, training: PreparedTask, trace: Mapping[str, An
         trace: the summary of the whole run.
 
     Keys:
-        worker: `machines`, their number, and means over them: `sent_bytes`, `received_bytes`, `computing_seconds`,
-            `samples`, the gradients of single samples that one computed, and `parameter_bytes`. Computation that was
-            not recorded is null: in a simulation, servers average in no time.
+        worker: `machines`, the number of workers, and their mean `sent_bytes`, `received_bytes`, `computing_seconds`,
+            `samples` (per-sample gradients computed) and `parameter_bytes`. Computation that was not recorded is null;
+            in a simulation, aggregation on a server takes no time.
         server: the same, without `parameter_bytes`; null if there is none.
     """
     machines, federated = trace["workers"], recipe.plan(recipe.workers).federated
@@ -40,13 +40,14 @@ def machine_costs(recipe: Recipe, training: PreparedTask, trace: Mapping[str, An
 
 
 def _means(machines: Sequence[Mapping[str, float]]) -> dict[str, float | None]:
+    """Return the number of machines, and their mean bytes, compute seconds and samples."""
     sent = {name: fmean(each[name] for each in machines) for name in ("sent_bytes", "received_bytes")}
     computed = {name: fmean(each[name] for each in machines) or None for name in ("computing_seconds", "samples")}
     return {"machines": len(machines), **sent, **computed}
 
 
 def _parameter_bytes(recipe: Recipe, training: PreparedTask) -> int | None:
-    """Return the size of the parameters that a worker holds, frozen ones included; None for a table of rows."""
+    """Return the bytes of the parameters that a worker holds, frozen ones included; None for an embedding table."""
     if not isinstance(training, Training):
         return None
     held: nn.Module = training.gradient.objective.model

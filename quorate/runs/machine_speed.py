@@ -1,4 +1,4 @@
-"""What this machine can do for a task: its speed of computing and encoding, its free memory, and its power."""
+"""Measures this machine for a task: its compute and encoding speed, its free memory, and its power draw."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ _CGROUP_FILES = (
     ("memory.max", "memory.current", "memory.stat", "inactive_file"),  # version 2
     ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_inactive_file"),
 )
-"""Of a container: its limit, what it uses, statistics, and the name of cached files in these, with those of subgroups.
+"""For cgroup v2 and v1: the files of a container's memory limit, usage and statistics, and the statistics key of its
+cached files (subgroups included).
 
 Source: the kernel's `admin-guide/cgroup-v2.rst`, "Memory Interface Files", and `admin-guide/cgroup-v1/memory.rst`,
 section 5.2.
@@ -41,15 +42,15 @@ section 5.2.
 
 
 def gradient_of(training: PreparedTask, rank: int, batch: int | Literal["full"]) -> Callable[[int], int]:
-    """Return a function that computes a rank's gradient of a step, and returns its number of samples."""
+    """Return a function that computes a rank's gradient for a step, and returns the number of samples used."""
     return lambda step: training.try_gradient(rank % training.size, step, batch)
 
 
 def seconds_per_sample(gradient: Callable[[int], int], clock: Callable[[], float] = time.perf_counter) -> float:
-    """Return the median over some gradients, after one to warm up.
+    """Time several gradients after one warm-up, and return the median seconds per sample.
 
     Args:
-        gradient: computes that of a step, and returns its number of samples.
+        gradient: function that computes the gradient of a step, and returns the number of samples used.
     """
     gradient(0)
     began, taken = clock(), list[float]()
@@ -61,11 +62,11 @@ def seconds_per_sample(gradient: Callable[[int], int], clock: Callable[[], float
 
 
 def encoding_factor(entries: int, device: torch.device, before: Callable[[], object]) -> float:
-    """Return how many times as long as the reference machine this one takes for a codec, in the median over some.
+    """Return this machine's codec time relative to the reference machine's, as the median over three codecs.
 
     Args:
-        entries: of the task's updates.
-        before: is called before the codecs, so that they find the caches as in a training.
+        entries: the number of elements in the task's updates.
+        before: function that is called before each timing, so that the CPU caches are in the same state as in training.
     """
     update = torch.randn(min(entries, _MOST_ENTRIES)).to(device)
     taken: dict[Codec, list[float]] = {ErrorFeedback(TopK(0.01)): [], ErrorFeedback(Int8()): [], Qsgd(): []}
@@ -106,34 +107,34 @@ def free_memory(device: torch.device, meminfo: Path = _MEMORY, cgroup: Path = _C
 
 
 class PowerMeter:
-    """The power of a machine, from the counters of its processors and its GPU.
+    """Measures a machine's power draw from the energy counters of its processors and its GPU.
 
     Args:
-        device: on which this rank computes.
-        ranks: of this machine; each gets an equal share of what its processors use.
+        device: the device on which this rank computes.
+        ranks: the number of ranks on this machine; the processors' energy is split equally among them.
     """
 
     def __init__(self, device: torch.device, ranks: int, counters: EnergyCounters | None = None) -> None:
         self._device, self._ranks, self._counters = device, ranks, counters or EnergyCounters()
 
     def joules(self) -> float | None:
-        """Return a counter of joules; None if there is none that can be read."""
+        """Return this rank's cumulative energy reading in joules; None if no counter can be read."""
         processors, gpu = self._counters.joules(), gpu_joules(self._device)
         known = [each for each in (None if processors is None else processors / self._ranks, gpu) if each is not None]
         return sum(known) if known else None
 
     def watts(self, activity: Callable[[], object]) -> float | None:
-        """Return the mean power during an activity."""
+        """Call `activity`, and return the mean power in watts while it ran; None if no counter can be read."""
         before, began = self.joules(), time.perf_counter()
         activity()
         after, seconds = self.joules(), time.perf_counter() - began
         return None if before is None or after is None else (after - before) / seconds
 
     def idle(self) -> float | None:
-        """Return the mean power of a while in which this process waits."""
+        """Sleep for a second, and return the mean power in watts during that time."""
         return self.watts(lambda: time.sleep(_IDLE))
 
 
 def power(idle: float | None, busy: float | None) -> Power | None:
-    """Return a machine's power, if both are known; a busy machine takes at least as much as an idle one."""
+    """Return a `Power` of idle and busy watts, with busy at least idle; None if either is unknown."""
     return None if idle is None or busy is None else Power(idle=idle, busy=max(idle, busy))

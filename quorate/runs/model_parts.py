@@ -1,4 +1,4 @@
-"""The result of a run whose model is divided among workers: each writes its part, and the files are joined.
+"""Saves a model that is split across workers: each worker writes its part, and the files are then joined.
 
 Only one tensor at a time is in memory, since a machine may have no room for the whole model. Format of the files:
 https://github.com/huggingface/safetensors (8 bytes: length of the header; the header in JSON; the tensors' bytes).
@@ -25,16 +25,16 @@ from quorate.core.layout import Layout, PartOfModel
 _LENGTH = struct.Struct("<Q")
 _PIECE = 1 << 24  # bytes
 _ENTRIES = "entries"
-"""In the metadata of a file: where the entries of tensors belong that are parts of larger ones; see `PartOfModel`."""
+"""The metadata key that says where partial tensors belong in their full tensors; see `PartOfModel`."""
 
 
 class _Place(NamedTuple):
-    """A tensor in a file, under a name.
+    """The location of a named tensor in a safetensors file.
 
     Args:
-        start: its first byte.
+        start: the file offset of the tensor's first byte.
         description: dtype, shape and offsets, as in the header.
-        entries: (dimension, ranges, length of the dimension) if it is a part of a larger one.
+        entries: (dimension, ranges, full length of the dimension) if the tensor is part of a larger one.
     """
 
     path: Path
@@ -45,7 +45,7 @@ class _Place(NamedTuple):
 
     @property
     def length(self) -> int:
-        """Its bytes."""
+        """The tensor's size in bytes."""
         first, last = self.description["data_offsets"]
         return int(last - first)
 
@@ -65,11 +65,11 @@ def _path(folder: Path, rank: int) -> Path:
 
 
 def join_parts(folder: Path, layout: Layout, tied: Mapping[str, str]) -> str:
-    """Write `parameters.safetensors` from the parts of all workers, and remove these.
+    """Join the workers' part files into `parameters.safetensors`, and delete the part files.
 
     Args:
-        layout: of the whole model.
-        tied: further names of parameters.
+        layout: the parameter layout of the whole model.
+        tied: the name of the parameter that each alias (tied weight) refers to.
 
     Returns:
         The SHA-256 of the parameters; see `run_folder.sha256`.
@@ -117,7 +117,7 @@ def join_parts(folder: Path, layout: Layout, tied: Mapping[str, str]) -> str:
 
 
 def _tensors(path: Path) -> Iterator[tuple[str, _Place]]:
-    """Yield the tensors in a file with their names."""
+    """Yield the name and location of each tensor in a safetensors file."""
     with path.open("rb") as file:
         (length,) = _LENGTH.unpack(file.read(_LENGTH.size))
         header = json.loads(file.read(length))
@@ -127,13 +127,13 @@ def _tensors(path: Path) -> Iterator[tuple[str, _Place]]:
 
 
 def _is_complete(places: Sequence[_Place]) -> bool:
-    """Return whether some parts of a tensor are all of it."""
+    """Return whether the given parts of a tensor cover the whole tensor."""
     parts = [each.entries for each in places if each.entries is not None]
     return not parts or sum(stop - start for _, ranges, _ in parts for start, stop in ranges) == parts[0][2]
 
 
 def _bytes(places: Sequence[_Place]) -> Iterator[bytes]:
-    """Yield the bytes of a tensor; one that several workers have parts of is joined in memory."""
+    """Yield the bytes of a tensor; if it is split across several workers' files, it is joined in memory first."""
     if places[0].entries is None:
         with places[0].path.open("rb") as file:
             yield from _pieces(file, places[0].start, places[0].length)
@@ -157,6 +157,6 @@ def _pieces(file: BinaryIO, start: int, length: int) -> Iterator[bytes]:
     while length:
         piece = file.read(min(_PIECE, length))
         if not piece:
-            raise RunError(f"`{file.name}` is cut short")
+            raise RunError(f"`{file.name}` is truncated")
         length -= len(piece)
         yield piece

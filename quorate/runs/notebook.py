@@ -15,6 +15,7 @@ _PAUSE = 0.25  # seconds between two updates; Jupyter drops the messages of a ke
 
 
 def _display(text: str, html: str, **options: Any) -> Any:
+    """Show an IPython output with a plain-text and an HTML form, and return its handle."""
     return sys.modules["IPython.display"].display({"text/plain": text, "text/html": html}, raw=True, **options)
 
 
@@ -24,7 +25,7 @@ def display_note(text: str) -> None:
 
 
 class ProgressDisplay:
-    """One output of a cell, which is replaced as the work proceeds.
+    """A progress bar in one output of a notebook cell, which is replaced as the work proceeds.
 
     Args:
         steps: The number of all steps; None if it is not known.
@@ -39,7 +40,7 @@ class ProgressDisplay:
         self._handle = _display(*self._render(""), display_id=True)
 
     def update(self, step: int, measures: Mapping[str, float]) -> None:
-        """Take note of the steps done and of the last evaluation."""
+        """Store the completed steps and the last evaluation, and redraw at most four times a second."""
         now, self._step, self._measures = time.monotonic(), step, measures
         first, since = self._first = self._first or (step, now)
         if now >= self._drawn + _PAUSE:
@@ -47,12 +48,13 @@ class ProgressDisplay:
             self.draw("" if left is None else f"{units.seconds(left)} left")
 
     def draw(self, status: str) -> None:
-        """Replace the output."""
+        """Redraw the progress output with a status text."""
         self._drawn = time.monotonic()
         text, html = self._render(status)
         self._handle.update({"text/plain": text, "text/html": html}, raw=True)
 
     def _render(self, status: str) -> tuple[str, str]:
+        """Return the current progress as plain text and as HTML."""
         done = f"{self._step:,}" if self._steps is None else f"{self._step:,}/{self._steps:,}"
         text = "  ".join(filter(None, [done, status, self._describe(self._measures)]))
         return f"{self._label}: {text}", str(macros(NOTEBOOK).progress(self._label, self._step, self._steps, text))

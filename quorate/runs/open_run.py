@@ -1,8 +1,8 @@
-"""An open run: the only place where a recipe's program meets an engine.
+"""An open run: the only place where a recipe's program is connected to an engine.
 
-An engine gives nodes to the program. What else it needs on each node is put together here: the training, and an
-exchange with the chosen codec, the model's layout, the attack, and the callbacks of the run's records. When the program
-has ended, its result is evaluated, saved and reported here, too, whatever has run it.
+An engine provides nodes to the program. Everything else that the program needs on each node is assembled here: the
+prepared task, and an exchange with the chosen codec, the model's layout, the attack, and the recorder's callbacks. When
+the program ends, its result is also evaluated, saved and reported here, whichever engine ran it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from quorate.runs.stop_checkpoint import StopCheckpoint
 
 Log = Callable[[str], None]
-_FEWER_ATTACKERS = "a smaller `f` in [adversary], or a code or an [aggregator] that withstands more"
+_FEWER_ATTACKERS = "a smaller `f` in [adversary], or a gradient code or an [aggregator] that withstands more attackers"
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Program:
     exchange: Exchange
 
     def __call__(self, node: Any) -> Coroutine[Any, Any, Any]:
-        """Return the program of a node; a simulated one charges the time of encoding."""
+        """Return the program's coroutine for a node; on a simulated node, encoding time is charged to its clock."""
         timed = getattr(node, "timed", None)
         return self.function(node, self.training, self.exchange if timed is None else timed(self.exchange))
 
@@ -69,14 +69,14 @@ def program_of(
     old_rules: bool = False,
     **callbacks: Any,
 ) -> Program:
-    """Return a recipe's program with what it needs on each node.
+    """Bind a recipe's program to the prepared task and the exchange that it needs on each node.
 
     Args:
         size: number of ranks; None if it changes in the run.
-        exchange: in place of `exchange_of`.
-        settings: of the program, in place of the recipe's.
+        exchange: an exchange to use instead of the one from `exchange_of`.
+        settings: program settings that override the recipe's.
         old_rules: whether the program continues a run of version 0.1 or 0.2; see `run_folder.has_old_rules`.
-        callbacks: of the exchange.
+        callbacks: callbacks to set on the exchange.
     """
     if old_rules and isinstance(training, Training):
         training.old_rules = True
@@ -88,11 +88,11 @@ def program_of(
 def exchange_of(
     recipe: Recipe, size: int | None, training: PreparedTask, facts: Mapping[str, Any] | None = None
 ) -> Exchange:
-    """Return how the ranks of a run exchange updates.
+    """Build the exchange through which a run's ranks send updates, with its codec, layout and attack.
 
     Args:
         size: number of ranks; None if it changes in the run.
-        facts: what `run.json` holds, with the choice of an `adaptive` codec; None: it is chosen for the recipe's
+        facts: the content of `run.json`, with the choice of an `adaptive` codec; None: choose it for the recipe's
             cluster.
     """
     exchange = recipe.exchange
@@ -107,22 +107,22 @@ def exchange_of(
 
 
 def is_divergence(error: QuorateError) -> bool:
-    """Return whether a training has ended with NaN or infinity; a federation quotes the errors of its clients."""
+    """Return whether an error means that training hit NaN or infinity, also when a server quotes a client's error."""
     return error.hint == NOT_FINITE or NOT_FINITE in error.problem
 
 
 @dataclass
 class OpenRun:
-    """A run whose folder this process holds.
+    """A run in progress, whose folder this process has locked.
 
     Args:
-        where: the folder.
-        size: number of ranks, at first.
-        load: prepares the task for the ranks that run here.
-        progress: is called with the number of steps done and the last evaluation.
-        log: is called with a line of text for each event.
-        show: whether processes that this one starts draw the progress.
-        members_change: the program restarts when ranks leave or join.
+        where: the run folder.
+        size: the initial number of ranks.
+        load: function that prepares the task for the ranks that run here.
+        progress: callback that receives the number of completed steps and the last evaluation.
+        log: callback that receives a line of text for each event.
+        show: whether child processes display the progress.
+        members_change: whether the program restarts when ranks leave or join.
     """
 
     where: Path
@@ -134,15 +134,15 @@ class OpenRun:
     show: bool = False
     members_change: bool = False
     baselines: dict[str, Mapping[str, float]] = field(default_factory=dict)
-    """Measures of other trainings, by name, with which the diagnosis compares the run's."""
+    """Metrics of baseline runs, by name, with which the diagnosis compares this run."""
     stop: StopCheckpoint | None = None
     """Writes a checkpoint when a signal stops the run; None: a signal stops it at once."""
     poll: Callable[[], None] | None = None
-    """Is called repeatedly while this process waits for the workers that it has started."""
+    """A function that is called repeatedly while this process waits for the workers that it has started."""
 
     @cached_property
     def facts(self) -> Mapping[str, Any]:
-        """What `run.json` holds; on real processes, what they have agreed on."""
+        """The content of `run.json`; on real processes, the entries that they have agreed on."""
         return run_folder.read(self.where)
 
     @cached_property
@@ -157,7 +157,7 @@ class OpenRun:
             release_freed_memory()
 
     def offload_initial(self) -> InitialParameters | None:
-        """Free the memory of the initial parameters if the program allows it; the result is for the recorder."""
+        """Move the initial parameters to disk if the program allows it, and return their handle for the recorder."""
         if not self.recipe.plan(self.size).updates_in_place or type(self.training) is not Training:
             return None
         return InitialParameters(self.training, self.where)
@@ -165,11 +165,11 @@ class OpenRun:
     def recorder(
         self, ranks: Sequence[int], writers: int, trace: Trace, resumed: Checkpoint | None = None, **more: Any
     ) -> RunRecorder:
-        """Open the records of some ranks; see `RunRecorder`.
+        """Create the `RunRecorder` for the given ranks.
 
         Args:
             writers: number of ranks that are recorded, here or by other processes.
-            more: its further arguments.
+            more: further arguments of `RunRecorder`.
         """
         best = make_best_model(self.recipe, self.training) if "best" not in more and ranks[0] == 0 else None
         last = self.recipe.program.keywords.get("rounds", self.recipe.steps)
@@ -178,10 +178,10 @@ class OpenRun:
         return RunRecorder(self.where, ranks, writers, training=self.training, trace=trace, resumed=resumed, **settings)
 
     def program(self, record: Any, exchange: Exchange | None = None) -> Program:
-        """Return the run's program, whose exchange reports to its records.
+        """Build the run's program, with an exchange that reports to the callbacks of `record`.
 
         Args:
-            exchange: in place of the one that the run's folder describes.
+            exchange: an exchange to use instead of the one that the run folder describes.
         """
         size = None if self.members_change else self.size
         if exchange is None:
@@ -193,12 +193,12 @@ class OpenRun:
     def recorded(
         self, record: Any, ranks: Sequence[int], recorder: Any = None, exchange: Exchange | None = None
     ) -> Iterator[Records]:
-        """Yield what an engine needs to train on some ranks, and close the records afterwards.
+        """Yield the `Records` with which an engine trains the given ranks; close the recorder afterwards.
 
         Args:
-            record: of these ranks.
-            recorder: passes on to `record` what the ranks commit; None: they commit to it.
-            exchange: in place of the one that the run's folder describes.
+            record: the run recorder of these ranks.
+            recorder: a wrapper that forwards the ranks' commits to `record`; None: they commit to `record` directly.
+            exchange: an exchange to use instead of the one that the run folder describes.
         """
         with closing(record), ExitStack() as observers:
             recorder = recorder or record
@@ -219,10 +219,12 @@ class OpenRun:
         measures: Mapping[str, float] = MappingProxyType({}),
         trace: Mapping[str, Any] | None = None,
     ) -> Mapping[str, Any]:
-        """Note in `run.json` why the model is good or bad, and return that; a diagnosis that fails costs only itself.
+        """Diagnose the model, store the diagnosis in `run.json` and return it; a failed diagnosis does not fail the
+        run.
 
         Args:
-            parameters: the trained ones; None if the run diverged, as it has then neither measures nor a trace.
+            parameters: the trained parameters; None if the run diverged, in which case it has neither metrics nor a
+                trace.
             trace: the summary of all ranks.
         """
         diagnosis = import_module("quorate.runs.diagnosis")  # by name, like the engines that it uses
@@ -239,10 +241,10 @@ class OpenRun:
         return found
 
     def _explained(self, error: QuorateError, is_whole: bool) -> QuorateError:
-        """Return the error of a run whose loss was not finite, with its cause.
+        """Return the error of a run whose loss was not finite, with the cause added if one is found.
 
         Args:
-            is_whole: this process runs all ranks, so that no other one waits for it.
+            is_whole: whether this process runs all ranks, so that no other process waits for the diagnosis.
         """
         from quorate.runs.recipe.attackers import too_many_attackers
 
@@ -262,13 +264,13 @@ def _add_cause(error: QuorateError, found: Mapping[str, Any]) -> QuorateError:
 
 @dataclass
 class Records:
-    """The records of a training, from its first step to the result.
+    """Drives a run's recorder from the first step to the result: training, saving, evaluation and report.
 
     Args:
-        record: evaluates and writes: a `RunRecorder`, or the recorder of several membership epochs.
-        ranks: of this process.
-        recorder: what they commit to.
-        exchange: in place of the one that the run's folder describes.
+        record: the object that evaluates and writes: a `RunRecorder`, or the recorder of several membership epochs.
+        ranks: the ranks of this process.
+        recorder: the recorder to which these ranks commit.
+        exchange: an exchange to use instead of the one that the run folder describes.
     """
 
     run: OpenRun
@@ -277,19 +279,19 @@ class Records:
     recorder: Any
     exchange: Exchange | None = None
     measures: dict[str, float] = field(default_factory=dict)
-    """Of the trained model."""
+    """The metrics of the trained model."""
     parameters: Any = None
 
     @cached_property
     def program(self) -> Program:
-        """What the ranks run."""
+        """The program that the ranks run."""
         return self.run.program(self.record, self.exchange)
 
     def train(self, engine: Callable[[Program], Sequence[Any]]) -> None:
         """Run the program until it ends, or early stopping ends it; then save and evaluate the model.
 
         Args:
-            engine: runs a program on these ranks, and returns what each has returned.
+            engine: function that runs a program on these ranks, and returns each rank's return value.
         """
         try:
             returned: Sequence[Any] = engine(self.program)
@@ -303,7 +305,7 @@ class Records:
         """Save and evaluate the model.
 
         Args:
-            returned: by the program on each of these ranks; nothing if early stopping has ended it.
+            returned: the program's return value on each of these ranks; empty if early stopping ended it.
         """
         if self.run.stop is not None:
             self.run.stop.end_training(complete=bool(returned))

@@ -1,4 +1,4 @@
-"""Where the clients of a run are charged for the use of their data: the ledger of its recipe, federation or folder."""
+"""Opens the ledger that is charged for the clients' privacy loss: that of the recipe, federation or run folder."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Charged = Callable[[Sequence[Charge]], None]
 
 @dataclass(kw_only=True)
 class _ReportingBudget(Budget):
-    """A budget that passes on what it has been charged."""
+    """A privacy budget that reports each accepted charge to a callback."""
 
     charged: Charged
 
@@ -38,7 +38,7 @@ class _ReportingBudget(Budget):
 
 
 def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
-    """Return an exchange whose noise follows from the seed, so that it repeats, and protects nobody."""
+    """Return the exchange with privacy noise that is derived from the seed: reproducible, and so not private."""
     privacy = privacy_of(exchange)
     if privacy is None:
         return exchange
@@ -52,12 +52,12 @@ def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
 
 @contextmanager
 def with_budget(exchange: Exchange, recipe: Recipe, where: Path, shared: Path | None = None) -> Iterator[Exchange]:
-    """Open the ledger of a run for its server; without noise, the exchange stays as it is.
+    """Open the server's privacy ledger, and yield the exchange with a budget; without noise, yield it unchanged.
 
     Args:
         where: the run's folder.
-        shared: a folder that several runs of the same clients have in common; None: each run has its own ledger, or the
-            `ledger` that the recipe names. There is somebody to protect: noise can't be repeated.
+        shared: a folder that several runs of the same clients share; None: each run has its own ledger, or the `ledger`
+            that the recipe names. With real clients to protect, noise can't be repeated.
 
     Raises:
         DataError: if the ledger is damaged, or another run uses it.
@@ -77,7 +77,7 @@ def with_budget(exchange: Exchange, recipe: Recipe, where: Path, shared: Path | 
 
 @contextmanager
 def copied_ledger(recipe: Recipe) -> Iterator[Ledger]:
-    """Open a copy of the `ledger` that a recipe names, for a forecast; an empty one if there is none yet.
+    """Open a temporary copy of the `ledger` that a recipe names, for a forecast; an empty one if there is none yet.
 
     Raises:
         DataError: if it is damaged, or can't be where the recipe says.
@@ -106,12 +106,12 @@ def with_trial_budget(exchange: Exchange, recipe: Recipe) -> Iterator[tuple[Exch
 def with_own_budget(
     exchange: Exchange, recipe: Recipe, number: int, home: Path, charged: Charged = lambda charges: None
 ) -> Iterator[Exchange]:
-    """Open the ledger of a real client, if it adds noise itself: then it need not trust the server's.
+    """Yield the exchange with a real client's own ledger if the client adds noise, so it need not trust the server's.
 
     Args:
-        number: the client's.
-        home: its folder.
-        charged: is called with each charge that the ledger has accepted.
+        number: the client's number.
+        home: the client's folder.
+        charged: callback that receives each charge that the ledger has accepted.
     """
     privacy = privacy_of(exchange)
     if privacy is None or not (hides_losses(privacy) or privacy.settings.example_noise_multiplier):
@@ -127,10 +127,10 @@ def with_own_budget(
 
 
 def charge_before(recipe: Recipe, path: Path, clients: Sequence[str], charges: Sequence[Charge]) -> None:
-    """Charge clients for what is learnt from their data before a run.
+    """Charge the clients' privacy ledger for information that is released before a run starts.
 
     Args:
-        path: of the ledger.
+        path: the path of the ledger.
 
     Raises:
         BudgetSpent: if a client's epsilon would exceed `max_epsilon`.
@@ -142,7 +142,9 @@ def charge_before(recipe: Recipe, path: Path, clients: Sequence[str], charges: S
 
 
 def epsilons(exchange: Exchange) -> Mapping[str, float]:
-    """Return the metrics `epsilon` and `example_epsilon`: the largest of all clients so far, of what is protected."""
+    """Return the metrics `epsilon` and `example_epsilon`, each the maximum over all clients so far, if noise is
+    used.
+    """
     privacy = privacy_of(exchange)
     if privacy is None or privacy.budget is None:
         return {}
@@ -155,14 +157,14 @@ def epsilons(exchange: Exchange) -> Mapping[str, float]:
 
 
 def record_end(exchange: Exchange, where: Path, rounds: int) -> None:
-    """Record in `run.json` that the privacy budget has ended a run, if it has.
+    """If the privacy budget has ended the run, record that in `run.json`.
 
     Args:
         where: the run's folder.
-        rounds: that are complete.
+        rounds: the number of completed rounds.
 
     Raises:
-        BudgetSpent: if none is, so that there is no trained model.
+        BudgetSpent: if no round was completed, so that there is no trained model.
     """
     privacy = privacy_of(exchange)
     spent = None if privacy is None or privacy.budget is None else privacy.budget.refused
@@ -179,7 +181,7 @@ def _is_noisy(privacy: Privacy) -> bool:
 
 
 def path_of(recipe: Recipe, folder: Path) -> Path:
-    """Return the file in which a recipe's clients are charged: in a folder, unless the recipe names one."""
+    """Return the path of the privacy ledger: the file that the recipe names, or else the default file in `folder`."""
     return folder / LEDGER if recipe.privacy.ledger is None else recipe.folder / recipe.privacy.ledger
 
 

@@ -42,9 +42,9 @@ from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.training.training import Training
 
 _ENDED = "early stopping"
-"""The key by which rank 0 tells the others that the training has ended."""
+"""The store key through which rank 0 tells the other ranks that early stopping has ended the training."""
 _NOT_LOADED = "not loaded"
-"""The key by which a rank tells the others that it can't load the task; the reason may hold its data."""
+"""The store key through which a rank reports that it can't load the task; the reason may contain private data."""
 
 
 def work(
@@ -62,9 +62,9 @@ def work(
     Args:
         where: the run's folder; on machines without a shared file system, each has its own copy at the same path.
         store: a key-value store that all ranks share, without entries of earlier attempts.
-        address: of another rank or of the store; the network interface of the route to it is used.
+        address: the address of another rank or of the store; the network interface that routes to it is used.
         data: this rank's folder of data sets; None: the one that the run began with.
-        log: is called with what is lost if the run had another number of ranks before.
+        log: callback that receives the state that is discarded if the run previously had another number of ranks.
 
     Raises:
         RunError: naming the rank, the step, and the ranks that have failed or are late.
@@ -97,7 +97,7 @@ def work(
 
 
 def _limit_memory(training: Training, rank: int, ranks_here: int) -> None:
-    """Have this rank compute gradients in parts if its machine's free memory demands it."""
+    """Set this rank's memory limit from its machine's free memory, so that it splits gradients into parts if needed."""
     from quorate.runs.machine_speed import free_memory
 
     device = training.initial().device
@@ -107,7 +107,7 @@ def _limit_memory(training: Training, rank: int, ranks_here: int) -> None:
 
 
 def _run(run: OpenRun, store: Store, device: str) -> None:
-    """Take part as this process's rank, whose process group is initialised."""
+    """Train as this process's rank, from resuming to writing the result; the process group must be initialised."""
     recipe, where, size, rank = run.recipe, run.where, run.size, dist.get_rank()
     initial = run.offload_initial()
     with _peer_errors(rank, "agree on a checkpoint to resume from", store):
@@ -141,6 +141,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
         stopping = recipe.early_stopping.metric is not None
 
         def nodes() -> list[ProcessNode]:
+            """Return the program's node, and the evaluation node if it has been created."""
             return [node, *([evaluating()] if evaluating.cache_info().currsize else [])]
 
         records.train(lambda program: [_until_stopped(nodes, program, store, stopping)])
@@ -158,14 +159,14 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
 
 
 def _until_stopped(nodes: Callable[[], Sequence[ProcessNode]], program: Program, store: Store, stopping: bool) -> Any:
-    """Run a program, and return what it returns.
+    """Run a program on this rank and return its result; propagate early stopping from rank 0 to all ranks.
 
     Args:
-        nodes: returns that of the program, and those on which this rank has communicated beside it.
-        stopping: the recipe has early stopping, which rank 0 decides.
+        nodes: function that returns the program's node first, then any other nodes on which this rank has communicated.
+        stopping: whether the recipe has early stopping, which rank 0 decides.
 
     Raises:
-        TrainingEnded: on all ranks, when it ends the program. Then the process group is gone.
+        TrainingEnded: on all ranks, when early stopping ends the program. The process group is then destroyed.
     """
     node = nodes()[0]
     try:
@@ -185,7 +186,7 @@ def _until_stopped(nodes: Callable[[], Sequence[ProcessNode]], program: Program,
 
 
 def _require_equal_arithmetic(rank: int, size: int, program: str, device: str) -> None:
-    """Refuse machines that round differently, for a program that would take them for Byzantine ones.
+    """Reject machines that round differently, for a program that would mistake them for Byzantine workers.
 
     Raises:
         RunError: on all ranks, naming those that differ from rank 0.
@@ -197,8 +198,8 @@ def _require_equal_arithmetic(rank: int, size: int, program: str, device: str) -
     others = [str(each) for each, digest in enumerate(gathered) if int(digest) != int(gathered[0])]
     if others:
         raise RunError(
-            f"`{program}` compares gradients bit by bit, but rank {', '.join(others)} rounds otherwise than rank 0: its"
-            " processor or its libraries use other instructions",
+            f"`{program}` compares gradients bit by bit, but rank {', '.join(others)} rounds differently from rank 0:"
+            " its processor or its libraries use other instructions",
             "equal machines; or MKL_CBWR=COMPATIBLE and ATEN_CPU_CAPABILITY=default on all; or a robust aggregator",
         )
 
@@ -230,6 +231,7 @@ def _announced(store: Store, rank: int) -> Iterator[None]:
 
 
 def _require_loaded(store: Store) -> None:
+    """Raise PeerError if another rank has reported that it can't load the task."""
     if store.check([_NOT_LOADED]):
         lacking = store.get(_NOT_LOADED).decode()
         raise PeerError(f"rank {lacking} can't load the task or its data: its own message says why")
@@ -248,7 +250,7 @@ def _peer_errors(rank: int, what: str, store: Store | None = None) -> Iterator[N
 
 
 def _last_complete(store: Store, rank: int, size: int) -> Callable[[int], int]:
-    """Return a function that announces a checkpoint of this rank, and returns the last step of which all have one."""
+    """Return a function that announces this rank's checkpoint step, and returns the last step that all ranks have."""
 
     def announce(step: int) -> int:
         keys = [f"checkpoint/{each}" for each in range(size)]
@@ -279,9 +281,9 @@ def torchrun(
     """Run one of torchrun's processes. After a restart by torchrun, the run resumes from its last checkpoint.
 
     Args:
-        create: creates the run's folder; called on rank 0 in the first attempt.
+        create: function that creates the run folder; called on rank 0 in the first attempt.
         data: this machine's folder of data sets; None: the same path as on the first one.
-        where: the run's folder on this machine; None: likewise.
+        where: the run folder on this machine; None: the same path as on the first one.
 
     Returns:
         This process's rank, and the run's result on rank 0, {} on the others.
@@ -301,10 +303,10 @@ def torchrun(
 def resume_under_torchrun(
     where: Path, progress: Progress | None = None, data: Path | None = None, log: Log = lambda text: None
 ) -> dict[str, Any]:
-    """Resume a run as one of torchrun's processes, on any machines: those that have nothing of it receive a copy.
+    """Resume a run as one of torchrun's processes, on any machines; those without the run folder receive a copy.
 
     Returns:
-        The run's result on rank 0, {} on the others; if it was finished already, the result where it is.
+        The run's result on rank 0, {} on the others; for an already finished run, the result on machines that have it.
 
     Raises:
         RunError: on all ranks, if no machine has the run, or it can't continue.
@@ -316,7 +318,8 @@ def resume_under_torchrun(
     found = folder_copies.newest(copies)
     if found.facts["engine"] != "processes":
         raise RunError(
-            f"`{where}` is no run on processes, as torchrun starts them", "`quorate resume` without torchrun"
+            f"`{where}` is not a run on real processes, so torchrun can't resume it",
+            "`quorate resume` without torchrun",
         )
     if any(copy.facts["result"] is not None for copy in copies if copy.facts):
         return dict(mine.facts.get("result") or {})
@@ -336,7 +339,7 @@ def _take_part(
     data: Path | None,
     log: Log = lambda text: None,
 ) -> dict[str, Any]:
-    """Work as a rank on a folder that is there, and hold it if this rank is the one that writes to `run.json`."""
+    """Train as one rank in an existing run folder, and lock the folder if this rank writes its `run.json`."""
     holds = run_folder.read(where).get("rank", 0) == rank
     with handle_signals(), run_folder.held(where) if holds else nullcontext():
         try:

@@ -1,4 +1,4 @@
-"""Progress on standard error: a bar for a person who watches, also in a notebook, and a line each minute for a log."""
+"""Shows progress on standard error: a bar in a terminal or notebook, otherwise one log line per minute."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.runs.console import TextConsole
 
 err_console = TextConsole(stderr=True, force_jupyter=False)
 Write = Callable[[str], None]
-"""Takes a line of a log."""
+"""A function that writes one log line."""
 _PAUSE = 60.0  # seconds between two lines
 
 
@@ -24,12 +24,12 @@ def in_notebook() -> bool:
 
 
 def shown() -> bool:
-    """Return whether a person is watching, for whom progress is drawn."""
+    """Return whether output goes to a notebook or terminal, where progress bars are drawn."""
     return in_notebook() or err_console.is_terminal
 
 
 def write_line(text: str) -> None:
-    """Write a line of a log."""
+    """Write a log line to standard error, or below the cell in a notebook."""
     if in_notebook():
         from quorate.runs.notebook import display_note
 
@@ -43,12 +43,12 @@ def _written(measures: Mapping[str, float]) -> str:
 
 
 class ProgressLines:
-    """Says each minute how far something is; `update` has the form of a progress bar's callback.
+    """Writes one progress line per minute; `update` has the signature of a progress bar's callback.
 
     Args:
-        steps: of the whole; None if that is not known.
-        write: takes each line.
-        now: returns seconds.
+        steps: the total number of steps; None if it is not known.
+        write: function that receives each line.
+        now: a clock that returns seconds.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class ProgressLines:
         self._first: tuple[int, float] | None = None
 
     def update(self, step: int, measures: Mapping[str, float]) -> None:
-        """Take note of the steps done, and of the last evaluation."""
+        """Write a line with the progress and the last evaluation, if a minute has passed since the previous line."""
         moment = self._now()
         first, since = self._first = self._first or (step, moment)
         if moment < self._last + _PAUSE:
@@ -85,8 +85,8 @@ def progress_bar(
     """Draw a progress bar; yields the callback that moves it: (steps done, last evaluation).
 
     Args:
-        show: None for whether a person is watching; otherwise, there is a line each minute.
-        write: takes these lines.
+        show: whether to draw a bar instead of writing one line per minute; None: only in a terminal or notebook.
+        write: function that receives these lines.
     """
     if not (shown() if show is None else show):
         yield ProgressLines(steps, label, write).update

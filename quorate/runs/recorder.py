@@ -4,14 +4,16 @@ Keys:
     step: number of steps done, or of rounds of a federation.
     clock_seconds: time on the run's clock, which is virtual in a simulation.
     wall_seconds: real time.
-    bytes: sent by all workers until then.
-    train_loss: mean over all workers and the steps since the line before.
-    test_loss: loss on the test data, in lines with an evaluation; so are the task's metrics, such as `accuracy`.
-    validation_loss: with early stopping on validation data, its metric on these; or `validation_accuracy`, and so on.
-    ranks: on real processes, the number of workers that were still there.
-    tokens_per_second: of texts, what all workers have learnt from until then, in real time.
+    bytes: the total bytes that all workers have sent so far.
+    train_loss: mean over all workers and the steps since the previous line.
+    test_loss: loss on the test data, in lines with an evaluation; these also have the task's metrics, such as
+        `accuracy`.
+    validation_loss: with early stopping on validation data, the monitored metric on these; or `validation_accuracy`,
+        and so on.
+    ranks: on real processes, the number of workers that were still present.
+    tokens_per_second: for text tasks, the tokens that all workers have trained on so far, per second of wall time.
 
-Programs add measures of their own, such as the `period` between synchronisations.
+Programs add metrics of their own, such as the `period` between synchronisations.
 """
 
 from __future__ import annotations
@@ -75,22 +77,23 @@ class RunRecorder:
     ended.
 
     Args:
-        folder: the run's.
-        ranks: that commit here.
-        size: of the run.
-        trace: which counts the bytes.
-        resumed: a checkpoint to go on from.
-        progress: called with the steps done, and with the last evaluation.
-        more: what else is measured of parameters (d,) whenever they are evaluated in the middle of the run.
-        best: takes note of the best parameters; None: the last ones are the result.
-        reported: returns what another machine has measured of the first rank's parameters at a step; None: they are
-            evaluated here.
-        counters: of the energy that this machine uses for the run; None: it is not measured.
-        model: returns the model of a step from the state of all ranks; None: the first rank commits it.
-        last: the last step, after which there is a checkpoint, too: what follows the training may take long.
-        write: writes checkpoints, as `quorate.core.checkpoint.write` does.
-        stop: adds a checkpoint when a signal stops the run.
-        initial: lets `restore` return a state that the ranks may write to; None: it is read-only.
+        folder: the run folder.
+        ranks: the ranks that commit in this process.
+        size: the run's total number of ranks.
+        trace: the trace that counts the bytes.
+        resumed: the checkpoint to resume from.
+        progress: callback that receives the completed steps and the last evaluation.
+        more: function that returns additional metrics of parameters (d,) at each evaluation during the run.
+        best: the tracker of the best parameters; None: the last parameters are the result.
+        reported: function that returns the metrics that another machine computed for the first rank's parameters at a
+            step; None: they are evaluated here.
+        counters: the counters of the energy that this machine uses for the run; None: it is not measured.
+        model: function that returns a step's model from the state of all ranks; None: the first rank commits it.
+        last: the last step, which also gets a checkpoint, because the work after training may take long.
+        write: function that writes checkpoints, as `quorate.core.checkpoint.write` does.
+        stop: the handler that adds a checkpoint when a signal stops the run.
+        initial: the offloaded initial parameters, from which `restore` makes a writable state; None: the state is
+            read-only.
     """
 
     def __init__(
@@ -137,37 +140,41 @@ class RunRecorder:
                     if best.parameters is not None:
                         best.parameters = best.parameters.to(training.initial().device)
             except (LookupError, TypeError, ValueError) as error:
-                raise QuorateError(f"the checkpoint of step {after} is not of a run: it lacks {error}") from error
+                raise QuorateError(
+                    f"the checkpoint of step {after} does not belong to a run: it lacks {error}"
+                ) from error
         events = folder / "tensorboard" if self._writer == 0 else None
         self._metrics = Metrics(metrics_path(folder, self._writer), events, after)
         seen = Metrics(folder / "histogram.jsonl", None, after) if settings.histogram and self._writer == 0 else None
         self._histograms = Histograms(seen, settings.histogram)
         self.watch = self._histograms.watch
-        """Is called with each update before it is encoded."""
+        """A callback that receives each update before it is encoded."""
         self._suspects = outlier_scores.OutlierLog(folder, self._writer, settings.metrics, after)
         self.judge = self._suspects.add
-        """Is called with the outlier scores of the workers."""
+        """A callback that receives the outlier scores of the workers."""
         self._steps: dict[int, _Step] = {}
         self._present, self._left = len(ranks), set[int]()
         self._evaluated: dict[str, float] = {}
         self._last_metrics: dict[str, float] = {}
         self._joint: dict[str, float] | None = None if resumed is None else resumed.facts[-1].get("joint")
         self.not_measured: dict[str, str] = {}
-        """What could not be measured in the last evaluation, and why."""
+        """The metrics that the last evaluation could not compute, each with the reason."""
         self.has_selected = False
         """Whether early stopping has selected the result; known after `best`."""
         self.steps = after
         """Steps that all of these ranks have done."""
         self.callbacks = {"on_update": self.watch, "on_scores": self.judge}
-        """Of the run's exchange."""
+        """The callbacks to set on the run's exchange."""
 
     @property
     def wall_seconds(self) -> float:
-        """Real seconds of training until `finish`, those before a resumption included."""
+        """The wall time of training until `finish`, including the time before the run was resumed."""
         return self._wall_before + (self._ended or time.perf_counter()) - self._began
 
     def facts(self) -> dict[str, Any]:
-        """Return what a checkpoint holds besides the state."""
+        """Return the metadata that a checkpoint stores in addition to the state: trace, wall time, losses and
+        energy.
+        """
         facts = {"trace": self._trace.state(), "wall_seconds": self.wall_seconds, "interval": self._interval}
         joules = None if self._counters is None else self._counters.joules()
         more = {"joint": self._joint, "measured_joules": joules}
@@ -228,7 +235,7 @@ class RunRecorder:
             self._done(step, self._steps.pop(step))
 
     def leave(self, rank: int, now: float) -> None:
-        """Record that a rank has left; steps that waited for it only are done."""
+        """Record that a rank has left, and complete the steps that were waiting only for that rank."""
         self._left.add(rank)
         self._present -= 1
         for step in sorted(self._steps):
@@ -236,6 +243,9 @@ class RunRecorder:
                 self._done(step, self._steps.pop(step))
 
     def _done(self, step: int, each: _Step) -> None:
+        """Handle a step that all ranks have committed: evaluate, write metrics and a checkpoint if due, report
+        progress.
+        """
         self.steps, self._writable = step, None
         self._suspects.done(step)
         losses = [loss for loss in each.losses.values() if not isnan(loss)]
@@ -293,6 +303,7 @@ class RunRecorder:
                 raise
 
     def _line(self, step: int, now: float, count: int, measured: Mapping[str, float]) -> None:
+        """Write a line to the metrics file, with `count` bytes sent and the mean training loss since the last line."""
         loss = sum(self._interval) / len(self._interval) if self._interval else None
         self._interval = []
         line = {"step": step, "clock_seconds": now, "wall_seconds": self.wall_seconds, "bytes": count}
@@ -301,23 +312,23 @@ class RunRecorder:
 
     @property
     def _own_samples(self) -> float:
-        """The number of samples of all workers, if others are as fast as these."""
+        """The estimated number of samples of all workers, assuming that other processes are as fast as this one."""
         return self._writers * sum(self._trace.samples[rank] for rank in self._ranks)
 
     def _speed(self, samples: float) -> dict[str, float]:
-        """Return how many tokens so many samples are in a second of the training; {} if they are no texts."""
+        """Return the metric `tokens_per_second` for a number of trained samples; {} for tasks without tokens."""
         tokens = getattr(self._training.task, "tokens", 0)
         return {"tokens_per_second": tokens * samples / self.wall_seconds} if tokens * samples else {}
 
     def _measured(self, parameters: Any) -> dict[str, float]:
-        """Return the measures of parameters; one that fails costs itself only, and is noted."""
+        """Evaluate parameters on the test data; a metric that fails is left out and noted in `not_measured`."""
         if self._joint is not None:
             return self._joint
         values, self.not_measured = self._training.measure(parameters)
         return values
 
     def best(self, parameters: Any) -> Any:
-        """Return the run's result: the best parameters that were evaluated, if the recipe asks for them.
+        """Return the parameters that are the run's result: the best evaluated ones with early stopping, else the given.
 
         Args:
             parameters: what the program has returned; None if early stopping has ended it.
@@ -341,14 +352,16 @@ class RunRecorder:
         return evaluated
 
     def end(self, measured: Mapping[str, float]) -> None:
-        """Write the last line, with the measures of the result."""
+        """Write the last metrics line, with the metrics of the result, and stop the wall clock."""
         self._line(self.steps, self._trace.seconds, self._trace.bytes, measured)
         self._ended = time.perf_counter()
         if self._counters is not None:
             self._trace.measured_joules[self._ranks[0]] = self._counters.joules()
 
     def measure_again(self, parameters: Any, measures: dict[str, float]) -> None:
-        """Replace the measures of rank 0's parameters by those of all ranks' result, after `close` and `merge`."""
+        """Evaluate the joined result of all ranks and replace rank 0's final metrics with it; call after `close`,
+        `merge`.
+        """
         joint = self._measured(parameters)
         if joint != measures:
             measures |= joint
@@ -361,7 +374,7 @@ class RunRecorder:
         """Write the result and the report of the whole run, after `finish`; see `run_folder.finish`.
 
         Args:
-            parameters: of the whole model, or their SHA-256 if they are written already.
+            parameters: the parameters of the whole model, or their SHA-256 if they are already written.
             trace: the summary of all ranks.
         """
         if speed := self._speed(sum(each["samples"] or 0 for each in trace["workers"])):
@@ -374,12 +387,12 @@ class RunRecorder:
         return run_folder.finish(self._folder, parameters, self._training.layout, *done)
 
     def recorded_names(self) -> set[str]:
-        """Return the names of all that was recorded, also before a resumption."""
+        """Return the names of all metrics that were recorded, also before the run was resumed."""
         lines = read_lines(metrics_path(self._folder, self._writer))
         return {name for line in (*lines, self._last_metrics) for name in line}
 
     def add(self, measured: Mapping[str, float]) -> None:
-        """Add measures to the last line."""
+        """Add metrics to the line of the last step."""
         self._metrics.write({"step": self.steps, **measured})
 
     def close(self) -> None:
@@ -390,7 +403,7 @@ class RunRecorder:
 
 
 class IntervalRecorder(NullRecorder):
-    """Records nothing, but checkpoints and evaluations are due as in a run: some programs wait for them."""
+    """Records nothing, but reports checkpoints and evaluations as due as a run does, since programs may wait there."""
 
     def __init__(self, settings: RecordSettings) -> None:
         self._settings = settings
@@ -403,10 +416,10 @@ class IntervalRecorder(NullRecorder):
 
 
 def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: object) -> tuple[int, Tree, Tree]:
-    """Return a rank's state in a checkpoint; see `RunRecorder.restore`.
+    """Return (step, shared state, own state) of a rank from a checkpoint, after checking that it fits the recipe.
 
     Args:
-        layout: of the model.
+        layout: the model's parameter layout.
     """
     mine = saved.own.get(rank, {})
     mine = state_names.joined(mine, layout) if isinstance(layout, Layout) else state_names.copied(mine)
@@ -425,25 +438,25 @@ def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: obje
 
 
 def parameters_of(shared: Tree, own: Tree) -> Tensor | None:
-    """Return the parameters of the model that a rank has committed, if there are any: a center variable, or its own."""
+    """Return the model parameters in a rank's committed state: the center variable, else its own; None if absent."""
     found = [tree[name] for name in ("centre", "parameters") for tree in (shared, own) if name in tree]
     return found[0] if found and isinstance(found[0], Tensor) else None
 
 
 def is_due(interval: int, step: int) -> bool:
-    """Return whether something is done at a step; an interval of 0 is never."""
+    """Return whether `step` is a multiple of `interval`; an interval of 0 means never."""
     return bool(interval) and step % interval == 0
 
 
 def metrics_path(folder: Path, writer: int) -> Path:
-    """Return where a writer's lines are."""
+    """Return the path of the metrics file that a rank writes."""
     return folder / ("metrics.jsonl" if writer == 0 else f"metrics-{writer:05d}.jsonl")
 
 
 def merge(folder: Path, size: int) -> None:
-    """Join the lines of all real workers into `metrics.jsonl`: mean losses and summed bytes, where all are there.
+    """Merge the metrics files of all real workers into `metrics.jsonl`, with mean losses and summed bytes.
 
-    What they have written of suspects is joined, too.
+    Their files of outlier scores are merged, too.
     """
     outlier_scores.merge(folder)
     own = [read_lines(metrics_path(folder, rank)) for rank in range(1, size)]

@@ -1,7 +1,7 @@
-"""Resumption of a run with another number of workers: its last checkpoint, written again for as many.
+"""Resumes a run with a different number of workers, by rewriting its last checkpoint for that number.
 
-State that is equal on all workers stays. A new worker starts with the state of an old one, without what that one has
-still to send. The training data are divided anew.
+State that is equal on all workers is kept. A new worker starts with the state of an old one, without that worker's
+unsent codec residuals. The training data are repartitioned.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]:
-    """Make a stopped run one of `size` workers.
+    """Rewrite a stopped run's checkpoint so that it resumes with `size` workers.
 
     Args:
-        one_process: whether one process writes the checkpoints of all ranks; None: if it is a simulation.
+        one_process: whether one process writes the checkpoints of all ranks; None: true for a simulation.
 
     Returns:
-        What is lost by that, in words.
+        A description of each piece of state that is discarded.
 
     Raises:
-        RunError: if the program can't continue with so many.
+        RunError: if the program can't continue with `size` workers.
     """
     recipe = run_folder.recipe_of(where)
     facts = run_folder.read(where)
@@ -40,7 +40,7 @@ def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]
 
 
 def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
-    """Make a stopped run, whose ranks all have the model, one of `size` workers; see `resize`."""
+    """Resize a stopped run whose ranks all hold the whole model to `size` workers; see `resize`."""
     before = int(run_folder.read(where)["workers"])
     old = recipe.plan(before)
     if old.federated or (old.trainers, recipe.plan(size).trainers) != (before, size):
@@ -50,7 +50,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
         )
     if old.fixed_size:
         raise RunError(
-            f"`{where}` can't continue with {size} instead of {before} workers: each has a share of the optimizer's"
+            f"`{where}` can't continue with {size} instead of {before} workers: each has a shard of the optimizer's"
             " state",
             "leave out --workers",
         )
@@ -80,6 +80,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
 
 
 def _state(own: Mapping[int, Tree], rank: int, before: int) -> Tree:
+    """Return a rank's own state after resizing: its old one, or for a new rank one derived from an old rank's."""
     return own.get(rank, {}) if rank < before else state_names.of_newcomer(own.get(rank % before, {}))
 
 

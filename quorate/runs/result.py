@@ -1,4 +1,4 @@
-"""A run's folder as an object, and its result in words."""
+"""`Run`, which gives access to a run folder, and the text summary of a run's result."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Run:
-    """A run's folder as an object.
+    """A run, with access to the status, metrics, model and report in its folder.
 
     Args:
-        folder: with run.json, recipe.toml, metrics.jsonl, parameters.safetensors, report.html and checkpoints.
+        folder: the run folder, with run.json, recipe.toml, metrics.jsonl, parameters.safetensors, report.html and
+            checkpoints.
     """
 
     folder: Path
 
     @property
     def facts(self) -> dict[str, Any]:
-        """What `run.json` holds: how the run was started, its status and its result."""
+        """The content of `run.json`: how the run was started, its status and its result."""
         return run_folder.read(self.folder)
 
     @property
@@ -129,8 +130,8 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     """Return a run's result in lines of text.
 
     Args:
-        facts: what `run.json` holds.
-        seconds: that the user has waited; None: only those of the training are known.
+        facts: the content of `run.json`.
+        seconds: the total wall time that the user has waited; None: only the training time is known.
     """
     where = Path(result["run"])
     clock = "virtual" if facts["engine"] == "simulator" else "real"
@@ -141,7 +142,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     measured = [f"test {' '.join(name.split())} {value:.4f}" for name, value in measures.items() if value is not None]
     if result["loss"] is not None:
         measured.append(f"test loss {result['loss']:.4f}")
-    real = f"{result['wall_seconds']:.1f} s of training" if seconds is None else f"{seconds:.1f} s of this machine"
+    real = f"{result['wall_seconds']:.1f} s of training" if seconds is None else f"{seconds:.1f} s wall time"
     if speed := facts.get("tokens_per_second"):
         real += f", {speed:,.0f} tokens/s"
     done = "fitted" if facts.get("workload") == "regression" else "trained"
@@ -178,7 +179,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
 
 
 def diagnosis(facts: Mapping[str, Any]) -> list[str]:
-    """Return why a run's model is good or bad, in lines; [] if that is not known."""
+    """Return the lines of a run's stored diagnosis: verdict, explanation and hint; [] if there is none."""
     found = facts.get("diagnosis") or {}
     lines = [found[name] for name in ("sentence", "why") if found.get(name)]
     return [*lines, f"hint: {found['hint']}"] if found.get("hint") else lines

@@ -19,11 +19,11 @@ from quorate.training.training import Training
 
 
 def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> ModelAtStep | None:
-    """Return how a simulation's model follows from what all ranks have committed; None if rank 0 commits it.
+    """Return a function that computes a simulation's model from all ranks' commits; None if rank 0 commits the model.
 
     Args:
-        program: with its settings filled in.
-        exchange: of the ranks, without callbacks.
+        program: the program, with its settings filled in.
+        exchange: the ranks' exchange, without callbacks.
     """
     ending = ending_of(program)
     if ending is None:
@@ -31,6 +31,9 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
     from quorate.engines.simulator.simulator import Simulator  # which real processes don't need
 
     def model(step: int, shared: Tree, own: Mapping[int, Tree]) -> Any:
+        """Return the parameters that the run would return if it ended at this step, by simulating the program's
+        ending.
+        """
         states = [own[rank] for rank in sorted(own)]
         replicas = [each for state in states if isinstance(each := state.get("parameters"), Tensor)]
         if replicas and all(each is replicas[0] or torch.equal(each, replicas[0]) for each in replicas[1:]):
@@ -46,18 +49,21 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
 def agreed_model(
     program: Any, training: PreparedTask, exchange: Exchange, node: Callable[[], Any]
 ) -> ModelAtStep | None:
-    """Return how real workers compute their model together: all at the same steps, with an average if they need one.
+    """Return a function by which all real workers jointly compute a step's model; None if rank 0 commits the model.
 
     Args:
-        program: with its settings filled in; its workers do each step together.
-        exchange: of the ranks, without callbacks.
-        node: returns this rank's node for that, whose traffic does not count as the run's.
+        program: the program, with its settings filled in; its workers do each step together.
+        exchange: the ranks' exchange, without callbacks.
+        node: function that returns this rank's node for this computation, whose traffic does not count as the run's.
     """
     ending = ending_of(program)
     if ending is None:
         return None
 
     def model(step: int, shared: Tree, own: Mapping[int, Tree]) -> Any:
+        """Return the parameters that the run would return if it ended at this step; all ranks must call this
+        together.
+        """
         assert isinstance(training, Training)
         beside, (state,) = node(), own.values()
         beside.at_step(step)

@@ -1,4 +1,4 @@
-"""The life-cycle of a run, on every engine: it is prepared, gets its folder, is carried out, and can be resumed.
+"""The life cycle of a run on every engine: it is prepared, gets its folder, is executed, and can be resumed.
 
 `quorate.run` is this module, and can be called: `quorate.run("first_run")` is `start("first_run")`.
 """
@@ -67,18 +67,18 @@ def begin(
     device: str | None = None,
     threads: int | None = None,
 ) -> dict[str, Any]:
-    """Run a recipe.
+    """Start a new run of a recipe on an engine, and return its result.
 
     Args:
-        engine: where; the name of a file in `quorate.runs.engines`.
+        engine: the engine, or the name of its file in `quorate.runs.engines`.
         size: number of workers.
         out: the run's folder; None for a new one below `runs/`.
         data: the folder of data sets, for tasks that read files.
-        progress: is called with the number of steps done and the last evaluation.
-        log: is called with a line of text for each event, such as a worker that leaves.
+        progress: callback that receives the number of completed steps and the last evaluation.
+        log: callback that receives a line of text for each event, such as a worker that leaves.
         more: further entries of `run.json`, e.g. the settings of a proof; see `quorate.runs.observers`.
-        show: whether processes that this one starts draw the progress.
-        watch: returns a context in which the prepared run is carried out.
+        show: whether child processes display the progress.
+        watch: function that returns a context in which the prepared run is executed.
         device: where the model computes, as `--device`; None for the recipe's.
         threads: the number of PyTorch's threads in each process; None for the recipe's.
 
@@ -86,7 +86,7 @@ def begin(
         The run's result: accuracy, loss, steps, clock_seconds, wall_seconds, bytes, parameters_sha256, run.
 
     Raises:
-        QuorateError: for a mistake in the recipe, the data or the task; the folder and its checkpoints are kept.
+        QuorateError: if the recipe, the data or the task has a mistake; the folder and its checkpoints are kept.
     """
     asked = engine if isinstance(engine, str) else engine.name
     fitting = workloads.of(recipe, size).engine(recipe, asked)
@@ -102,6 +102,7 @@ def begin(
     chosen.device = hardware["device"]
 
     def create() -> tuple[Path, Prepared]:
+        """Prepare the run on the engine and create its folder; return both."""
         prepared = chosen.prepare(recipe, size, data, log)
         facts = {
             **(run_folder.INTERRUPTED if chosen.holds_folder else {}),
@@ -131,11 +132,11 @@ def begin(
 def _carry_out(
     engine: Engine, run: OpenRun, changes: Mapping[str, Any] | None = None, tables: Tables | None = None
 ) -> dict[str, Any]:
-    """Carry out a run whose folder exists.
+    """Execute a run whose folder exists, locking the folder if the engine requires it, and return the result.
 
     Args:
-        changes: of `run.json`, once the folder is held.
-        tables: changed settings of `recipe.toml`, likewise.
+        changes: entries to update in `run.json` once the folder is locked.
+        tables: settings to update in `recipe.toml` at the same time.
     """
     keep_freed_memory()
     if not engine.holds_folder:
@@ -206,8 +207,8 @@ def resume(
 
     Args:
         data: the folder of data sets, if it has moved.
-        size: the number of workers from now on; None for as many as before. The data are divided anew.
-        log: is called with a line of text for each event, such as a worker that leaves.
+        size: the number of workers from now on; None for as many as before. The data are repartitioned.
+        log: callback that receives a line of text for each event, such as a worker that leaves.
         hosts: the machines, separated by commas, on which a run of `--hosts` continues; see `hosts_to_resume`.
         device: where the model computes from now on; None for the same device as before.
         threads: the number of PyTorch's threads from now on; None for as many as before.
@@ -244,7 +245,11 @@ def resume(
     chosen, folder = engines.of(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
-        warnings.warn(f"{why}: it continues, but may not end with that version's bits", QuorateWarning, stacklevel=2)
+        warnings.warn(
+            f"{why}: it continues, but the result may not be bit-identical to that version's",
+            QuorateWarning,
+            stacklevel=2,
+        )
     hardware, tables = _configure_again(chosen, where, device, threads, log)
     if size is not None and size != facts["workers"]:
         chosen.resize(where, size, log)
@@ -253,6 +258,7 @@ def resume(
         recipe = with_settings(recipe, table, **values)
 
     def load_again() -> PreparedTask:
+        """Load the task again, and warn if its data have changed since the run began."""
         training = chosen.load(recipe, workers, folder)
         run_folder.tell_changed_data(where, training, log)
         return training
@@ -264,7 +270,7 @@ def resume(
 def _configure_again(
     engine: Engine, where: Path, device: str | None, threads: int | None, log: Log
 ) -> tuple[dict[str, Any], Tables]:
-    """Return the changes of `run.json` and `recipe.toml` for the device and the threads of a resumed run.
+    """Return the changes to `run.json` and `recipe.toml` for the device and the threads of a resumed run.
 
     Raises:
         RecipeError: if this machine lacks the device.
@@ -319,7 +325,7 @@ def load_recipe(path: Path, seed: int | None, workers: int | None, cluster: Path
     """Read a recipe; seed, number of workers and cluster are replaced where they are given.
 
     Args:
-        path: of a TOML file, or the name of a ready recipe.
+        path: the path of a TOML file, or the name of a built-in recipe.
     """
     return configured(load(path), seed, workers, cluster)
 
@@ -390,7 +396,7 @@ def start(
         The finished run, whose `model` is the trained module; a notebook draws it.
 
     Raises:
-        QuorateError: for a mistake in the recipe, the data or the task.
+        QuorateError: if the recipe, the data or the task has a mistake.
     """
     from quorate.core.log import Problem
     from quorate.runs.recipe.given import load_task_once, pack_objects, recipe_of
@@ -404,6 +410,7 @@ def start(
     show_once = cache(write_line)
 
     def log(text: str) -> None:
+        """Issue a `Problem` as a warning; print other notes once, unless the run comes from a recipe."""
         if isinstance(text, Problem):  # something that the user should change
             warnings.warn(QuorateWarning(str(text)), stacklevel=2)
         elif not isinstance(what, str | Path | Mapping):
@@ -427,16 +434,16 @@ def start(
 
 
 def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:
-    """Return the tables among some options, the cluster's file, and the folder of data sets.
+    """Split keyword options into the recipe tables, the path of the cluster file, and the folder of data sets.
 
     Raises:
-        RecipeError: if `data` is no folder.
+        RecipeError: if `data` is not a path.
     """
     tables = dict(options)
     cluster, data = tables.pop("cluster", None), tables.pop("data", None)
     if not isinstance(data, str | PathLike | None):
         raise RecipeError(
-            f"`data` is the folder of a recipe's data sets, but is a `{type(data).__name__}`",
+            f"`data` must be the folder of a recipe's data sets, but is a `{type(data).__name__}`",
             "give the data of a model as train_data=...",
         )
     if isinstance(cluster, str | PathLike | None):
@@ -446,7 +453,7 @@ def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None
 
 @contextmanager
 def _watch(callback: Callable[[int, dict[str, float]], object] | None, simulated: bool, run: OpenRun) -> Iterator[None]:
-    """Draw the progress of a run, and pass its evaluations to a function."""
+    """Display the progress of a run, and pass its evaluations to the user's callback."""
     from quorate.runs.evaluations import EvaluationFollower
 
     last = run.recipe.steps or run.recipe.tables["program"].get("rounds")

@@ -3,25 +3,26 @@
 Files:
     run.json: how the run was started, its status and its result; see `create`.
     recipe.toml: the recipe with all defaults, from which the run can be repeated.
-    metrics.jsonl: the measures, a JSON object for each recorded step; see `quorate.runs.recorder`.
-    tensorboard/: the same measures for TensorBoard.
+    metrics.jsonl: the metrics, a JSON object for each recorded step; see `quorate.runs.recorder`.
+    tensorboard/: the same metrics for TensorBoard.
     trackers/: what each tracker of `--track` has received; see `quorate.runs.trackers.sent`.
     parameters.safetensors: the trained parameters and buffers by their names, as in a state dict.
-    parameters-RANK.safetensors: those of another party, if organisations with different columns trained the model.
+    parameters-RANK.safetensors: the parameters of another party, if organisations with different columns trained the
+    model.
     report.html: the report, which needs no network.
-    performance.csv: the measures of a study, by design and site; `site` is empty for all sites together.
+    performance.csv: the metrics of a study, by design and site; `site` is empty for all sites together.
     trace.json: traffic and time of each worker; see `quorate.engines.trace`.
     checkpoints/: the last complete checkpoints, from which `quorate resume` continues; see `quorate.core.checkpoint`.
     histogram.jsonl: the distribution of updates, if [record] has `histogram`; see `quorate.runs.update_histogram`.
-    suspects.jsonl: with a robust aggregator, how far each worker's updates are off; see
+    suspects.jsonl: with a robust aggregator, the outlier scores of each worker's updates; see
         `quorate.exchange.outlier_scores`.
-    events.jsonl: who joined and left, if workers do; see `quorate.runs.elastic_coordinator`.
+    events.jsonl: the workers that joined and left, if any did; see `quorate.runs.elastic_coordinator`.
     rounds.jsonl: the clients of each round of a federation; see `quorate.federated.round_log`.
-    clients.json: each client's measures at the end of a federation; see `quorate.federated.comparison`.
+    clients.json: each client's metrics at the end of a federation; see `quorate.federated.comparison`.
     coefficients.csv: the terms of a regression, with estimate, standard error, 95 % interval and p-value.
     folds/: the parameters of the models that [study] has trained without a fold or a site; see
         `quorate.runs.validation.fold_files`.
-    privacy.jsonl: what clients have spent of their privacy; see `quorate.privacy.differential.ledger`.
+    privacy.jsonl: the privacy budget that clients have spent; see `quorate.privacy.differential.ledger`.
     commitments.jsonl: the server's commitment to each round; see `quorate.proofs.commitments.CommittedRound`.
     said.jsonl: the clients' own records of their replies; see `quorate.proofs.commitments.AcceptedReply`.
     replies/: the replies and the model of each round, if `commitments` of [record] is "replies".
@@ -62,7 +63,7 @@ from quorate.tasks.data import Data, digest_of, digest_stride
 
 HOSTS_NOTE = "hosts.json"
 PROOF = "proof"
-"""Where `run.json` holds the settings of a proof; their `omitted` names the shared state that the proof leaves out."""
+"""The key of a proof's settings in `run.json`; their `omitted` names the shared state that the proof leaves out."""
 SAMPLES = "samples_digest"
 TEST_TARGETS = "test_targets_digest"
 ENDED_EARLY = "ended_early"
@@ -70,7 +71,7 @@ SELECTED_ON = "selected_on"
 SPENT_BUDGET = "spent_max_epsilon"
 WITHOUT_REPORT = "without_report"
 IDENTITY = "identity"
-"""The subfolder with the keys of a federation that is made for one run; it may be there before the run."""
+"""The subfolder with the keys of a federation that is created for one run; it may exist before the run."""
 INTERRUPTED = {"status": "stopped", "error": "interrupted"}
 """Entries of `run.json` for a run that was interrupted; `held` replaces them as soon as the run begins."""
 _NEEDED = {"recipe", "recipe_folder", "data", "engine", "workers", "status", "result"}
@@ -87,40 +88,41 @@ def create(
 
     Keys:
         quorate, torch, python: the versions with which the run was started.
-        recipe: its name.
+        recipe: the recipe's name.
         recipe_folder: the folder of the files that the recipe names.
         data: the folder of data sets; null if none was given.
         engine: "simulator", "processes", "elastic", "federation" or "flower".
-        workers: their number.
-        device: where the model has computed last: "cpu", "cuda:N" or "mps"; of real workers "cpu", "cuda" or "auto".
+        workers: the number of workers.
+        device: the device that the model last used: "cpu", "cuda:N" or "mps"; for real workers "cpu", "cuda" or "auto".
         threads: the number of PyTorch's threads in each process.
-        rank: of the worker or client, if the folder is its own, and not rank 0's.
-        seed: of all random numbers.
+        rank: the rank of the worker or client that the folder belongs to, unless it is rank 0's.
+        seed: the seed of all random numbers.
         splits: "stratified" if the task `table` splits rows by seed and stratum, and a linear model's inputs are not
             limited; runs without this key keep the earlier behaviour.
-        program, task: their names in the recipe.
+        program, task: the names of the program and the task in the recipe.
         workload: what is trained: "replicated", "divided", "columns", "table", "federated" or "regression".
-        objective: how much workers count: "samples" by their numbers of samples, "workers" alike; since version 0.3.
+        objective: how workers are weighted: "samples" by their numbers of samples, "workers" equally; since version
+            0.3.
         started: date and time, UTC.
         status: "running", "finished", "failed" or "stopped".
         error: why the run has failed or was stopped; null otherwise.
         ended_early: why a finished run has ended before its last step.
         higher_is_better: the directions that the task's metrics declare, by name; see `quorate.core.metrics`.
         selected_on: the data on which early stopping has selected the model: "validation", or "test".
-        selection_warning: why early stopping had no effect, or makes the test figures optimistic.
-        result: null until the run has finished, and in folders of other ranks than 0; see `result_of`.
-        not_measured: measures that failed, by name, with the reason.
-        parameters: their number.
+        selection_warning: why early stopping had no effect, or makes the test metrics optimistic.
+        result: null until the run has finished, and in the folders of ranks other than 0; see `result_of`.
+        not_measured: metrics that could not be computed, by name, with the reason.
+        parameters: the number of parameters.
         samples_digest: a digest of the training data, by which a resumed run notices changes.
-        test_targets_digest: of a simulation, a digest of the test data's targets, if they are in memory; runs that
-            differ in it are not comparable.
+        test_targets_digest: a digest of the test data's targets, in a simulation that has them in memory; runs with
+            different digests are not comparable.
         base_model: the pretrained or frozen weights that the run began with; see
             `quorate.tasks.models.identity.BaseIdentity`.
-        data_notes: what the data hold, and what was assumed or left out where they were read.
-        data_warnings: those of the notes that are warnings, such as about a predictor that gives the outcome away.
+        data_notes: notes on the data's content, and on what was assumed or left out when they were read.
+        data_warnings: the notes that are warnings, such as about a predictor that gives the outcome away.
         self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
-        skipped: damaged samples that were left out, of "train" and "test": their number, that of all, the first ones.
-        tokens_per_second: of texts, that all workers have learnt from, in real time.
+        skipped: damaged samples that were left out, for "train" and "test": their number, the total, and the first few.
+        tokens_per_second: the tokens that all workers have trained on per second of wall time; text tasks only.
         batching: how a simulation computes gradients: "exact" or "vectorised".
         schedule: the faults of a simulation, in words.
         hostile: the ranks of Byzantine workers.
@@ -129,11 +131,12 @@ def create(
         encryption_library: the library of homomorphic encryption, "seal" or "openfhe", which a resumed run keeps;
             in the folder of a client, the one that it prefers.
         comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
-        evaluation: a federation's pooled measures with intervals; see `quorate.runs.federation.study.record_study`.
-        excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery.
-        regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.
+        evaluation: a federation's pooled metrics with intervals; see `quorate.runs.federation.study.record_study`.
+        excluded: the numbers of the clients that were excluded for a forgery, in a federation that checks its clients.
+        regression: a regression's coefficients and metrics; see
+            `quorate.runs.federation.regression_results.record_regression`.
         privacy_run: the run's name in the privacy ledger.
-        diagnosis: how good the model is, beside what, and why; see `quorate.runs.diagnosis.diagnose`.
+        diagnosis: how the model compares with its baselines, and why; see `quorate.runs.diagnosis.diagnose`.
         without_report: why the run writes no report; `quorate report` does.
         spent_max_epsilon: the privacy budget that has ended the run; `quorate resume` continues it with a larger one.
 
@@ -185,7 +188,7 @@ def create(
 
 
 def samples_of(training: Any) -> dict[str, Any]:
-    """Return the entries of `run.json` on the data: what was left out, and how a resumption notices other ones."""
+    """Return the `run.json` entries on the training data: notes, skipped samples, and a digest that reveals changes."""
     digest, notes = training.task.train.digest(), list(getattr(training.task, "notes", ()))
     texts = {"data_notes": notes, "data_warnings": [each for each in notes if isinstance(each, Problem)]}
     facts = skipped_of(training) | ({} if digest is None else {SAMPLES: digest})
@@ -193,7 +196,9 @@ def samples_of(training: Any) -> dict[str, Any]:
 
 
 def identify_test_data(training: Any) -> dict[str, str]:
-    """Return the entry of `run.json` on the test data; it ignores inputs, which methods may prepare differently."""
+    """Return the `run.json` entry with a digest of the test targets; inputs are ignored, as preprocessing may
+    differ.
+    """
     test = getattr(training.task, "test", None)
     if not isinstance(test, Data) or not test.in_memory or not len(test):
         return {}
@@ -207,7 +212,7 @@ def base_model_of(training: Any) -> dict[str, Any]:
 
 
 def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = None) -> Recipe:
-    """Return a recipe that loads its task as the run in a folder did at its start; unchanged if there is no run.
+    """Return the recipe set up to load its task as the run in `folder` did at its start; unchanged if there is no run.
 
     Args:
         facts: the run's `run.json`, if the folder may be on another machine.
@@ -239,18 +244,18 @@ def skipped_of(training: Any) -> dict[str, Any]:
 
 
 def tell_changed_data(folder: Path, training: Any, log: Callable[[str], None]) -> None:
-    """Say so if the training data are not those with which a run began."""
+    """Log a warning if the training data differ from those with which the run began."""
     before, now = read(folder).get(SAMPLES), samples_of(training).get(SAMPLES)
     if before is not None and now is not None and before != now:
-        log("the training data have changed since this run began; it goes on with the new ones")
+        log("the training data have changed since this run began; it continues with the new data")
 
 
 def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) -> Path:
-    """Return a folder for a run, created if it is missing.
+    """Return an empty folder for a new run, creating it if it is missing.
 
     Args:
         out: the folder, which must not hold a run yet; None for a new one below `runs/`.
-        name: the recipe's.
+        name: the recipe's name.
 
     Raises:
         RunError: if there is a run already, or the folder can't be written to.
@@ -289,7 +294,7 @@ def _reserved(name: str, now: datetime.datetime) -> Path:
 
 
 def fresh(name: str, now: datetime.datetime | None = None) -> Path:
-    """Return a new folder below `runs/` for a run of a recipe of that name."""
+    """Return an unused path below `runs/`, made of the recipe's name and the time; the folder is not created."""
     folder = Path("runs") / f"{name}-{now or datetime.datetime.now(datetime.UTC):%Y%m%d-%H%M%S}"
     number, found = 1, folder
     while found.exists():
@@ -326,7 +331,7 @@ def has_old_rules(facts: Mapping[str, Any]) -> bool:
 
 
 def recipe_of(folder: Path) -> Recipe:
-    """Read the recipe that a run's folder holds; with `has_old_rules`, its `barrier` is the interval of checkpoints.
+    """Read the recipe in a run folder; for a run with `has_old_rules`, `barrier` defaults to the checkpoint interval.
 
     Raises:
         QuorateError: if it is not a run folder, or its recipe can't be read any more.
@@ -372,7 +377,7 @@ def recorded_result(folder: Path) -> dict[str, Any]:
 
 
 def is_over(folder: Path) -> bool:
-    """Return whether a run is finished for good; one that its privacy budget has ended goes on with a larger one."""
+    """Return whether a run has finished for good; one that ran out of privacy budget can continue with a larger one."""
     facts = read(folder)
     if facts["status"] != "finished" or facts.get(SPENT_BUDGET) is None:
         return bool(facts["status"] == "finished")
@@ -386,7 +391,7 @@ def update(folder: Path, changes: Mapping[str, Any]) -> None:
 
 
 def state_of(folder: Path) -> str:
-    """Return a line on what a stopped run has left here."""
+    """Return a line that names a stopped run's folder and its last checkpoint."""
     size, files = read(folder)["workers"], folder / "checkpoints"
     complete = [step for writers in (1, size) for step in checkpoint.steps(files, writers)]
     last = max(complete or [step for step, _ in checkpoint.files(files, size)], default=0)
@@ -396,7 +401,7 @@ def state_of(folder: Path) -> str:
 
 
 def take_over(folder: Path) -> None:
-    """Make the folder of another worker of a cluster that of rank 0, for a run that continues on this machine."""
+    """Turn another rank's copy of the run folder into rank 0's, for a run that continues on this machine."""
     facts = read(folder)
     rank = facts.pop("rank", None)
     if rank is not None:
@@ -408,12 +413,12 @@ def take_over(folder: Path) -> None:
 
 @contextmanager
 def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[None]:
-    """Hold a run's folder while the run is carried out, and record how it ends if it does not finish.
+    """Lock a run folder while the run executes, and record its status if it is stopped or fails.
 
     A run that is interrupted has stopped, and any other error is a failure. Trackers follow the run meanwhile.
 
     Args:
-        changes: of `run.json`, once the folder is held.
+        changes: entries to update in `run.json` once the folder is locked.
 
     Raises:
         RunError: if another process holds it.
@@ -430,7 +435,7 @@ def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[Non
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Hold a run's folder for writing; see `quorate.core.locks` for file systems without locks.
+    """Lock a run folder for writing; see `quorate.core.locks` for file systems without locks.
 
     Raises:
         RunError: if another process holds it.
@@ -457,18 +462,18 @@ def sha256(*parameters: Tensor) -> str:
 def save_parameters(
     folder: Path, parameters: Any, layout: Any, untrained: Mapping[str, Tensor] | None = None, rank: int = 0
 ) -> None:
-    """Write `parameters.safetensors`; runs do so before anything is measured, which may fail.
+    """Write `parameters.safetensors`; runs do so before the final evaluation, which may fail.
 
     Args:
-        untrained: what else a state dict of the model holds; see `Training.untrained`.
-        rank: of a party that keeps its layers; another one than 0 has a file of its own.
+        untrained: the other tensors of the model's state dict; see `Training.untrained`.
+        rank: the rank of a party that keeps its own layers; ranks other than 0 get their own file.
     """
     trained = {name.removeprefix("model."): view for name, view in layout.views(parameters).items()}
     write_tensors(folder / parameters_name(rank), {**trained, **(untrained or {})})
 
 
 def parameters_name(rank: int) -> str:
-    """Return the name of the file with the layers of a party; rank 0 has the whole model, as far as it is known."""
+    """Return the name of the file with a party's layers; rank 0's has the whole model, as far as it is known."""
     return f"parameters-{rank:05d}.safetensors" if rank else "parameters.safetensors"
 
 
@@ -488,10 +493,10 @@ def finish(
 
     Args:
         parameters: a flat tensor, or the touched rows of an embedding table.
-        layout: of the parameters, a `Layout` or `TableLayout`.
-        not_measured: measures that failed, and why.
-        costs: of each worker and server; see `quorate.runs.machine_costs`.
-        energy: of the whole run; see `quorate.runs.energy`.
+        layout: the parameters' layout, a `Layout` or `TableLayout`.
+        not_measured: metrics that could not be computed, with the reasons.
+        costs: the costs per worker and server; see `quorate.runs.machine_costs`.
+        energy: the energy of the whole run; see `quorate.runs.energy`.
 
     Returns:
         The result, as `--json` prints it.
@@ -516,7 +521,7 @@ def write_result(
     """Write trace, result and report of a run whose parameters may be elsewhere; see `finish`.
 
     Args:
-        digest: of the parameters, see `sha256`.
+        digest: the SHA-256 of the parameters; see `sha256`.
 
     Raises:
         RunError: if the loss is not finite; the model and the checkpoints are kept.
@@ -558,32 +563,33 @@ def result_of(
     costs: Mapping[str, Any] | None = None,
     energy: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return a run's result, which `quorate run --json` prints, and other commands that train; see `write_result`.
+    """Build a run's result, which `quorate run --json` and other commands that train print; see `write_result`.
 
     Keys:
-        accuracy: on the test data; null if the task does not measure it.
-        loss: on the test data.
+        accuracy: the accuracy on the test data; null if the task does not measure it.
+        loss: the loss on the test data.
         steps: number of steps, or of rounds of a federation.
         clock_seconds: time on the run's clock, which is virtual in a simulation.
-        wall_seconds: real time of the training, without loading data and writing the report.
-        bytes: sent by all workers.
-        parameters_sha256: SHA-256 of the trained parameters: equal for equal bits.
+        wall_seconds: wall time of the training, without loading data and writing the report.
+        bytes: the total bytes that all workers sent.
+        parameters_sha256: SHA-256 of the trained parameters; it is equal for bit-identical models.
         run: the run's folder.
-        metrics: all measures at the end, by name.
+        metrics: all final metrics, by name.
         higher_is_better: the directions that the task's metrics declare, by name, if any does.
         selected_on: with early stopping, the data on which the model was selected: "validation"; or "test", which makes
-            the figures on the test data optimistic.
-        costs: of a worker and a server; see `quorate.runs.machine_costs.machine_costs`.
-        energy: of the whole run; see `quorate.runs.energy.Energy`.
-        comparison: of a federation; see `quorate.federated.comparison.summary`.
-        evaluation: of a federation; see `quorate.runs.federation.study.record_study`.
-        excluded: of a federation that checks its clients, the numbers of those that were excluded for a forgery;
+            the test metrics optimistic.
+        costs: the costs per worker and server; see `quorate.runs.machine_costs.machine_costs`.
+        energy: the energy of the whole run; see `quorate.runs.energy.Energy`.
+        comparison: a federation's comparison with its baselines; see `quorate.federated.comparison.summary`.
+        evaluation: a federation's pooled metrics; see `quorate.runs.federation.study.record_study`.
+        excluded: the numbers of the clients that were excluded for a forgery, in a federation that checks its clients;
             `rounds.jsonl` says when and why.
-        regression: its coefficients and measures; see `quorate.runs.federation.regression_results.record_regression`.
-        epochs: of an elastic run: how often its members changed, and once for the start.
-        stalls: of an elastic run: seconds without training at each change.
-        samples: of an elastic run: number of samples used.
-        proof, root: of `quorate proof record`: the proof's folder, and what it commits to.
+        regression: a regression's coefficients and metrics; see
+            `quorate.runs.federation.regression_results.record_regression`.
+        epochs: the number of membership epochs of an elastic run: one for the start, and one per change of its members.
+        stalls: the seconds without training at each membership change of an elastic run.
+        samples: the number of samples that an elastic run used.
+        proof, root: the proof's folder, and the root that it commits to; from `quorate proof record` only.
     """
     return {
         "accuracy": measures.get("accuracy"),
@@ -601,7 +607,7 @@ def result_of(
 
 
 def write_report(folders: Sequence[Path], path: Path) -> None:
-    """Write a report; plotly takes a second to import."""
+    """Write the HTML report of runs; plotly is imported only now, since that takes a second."""
     from quorate.runs.report import page
 
     page.write_report(folders, path)

@@ -1,4 +1,4 @@
-"""A program's first steps on the simulator, for their times and bytes only: nothing is recorded or written."""
+"""Simulates a program's first steps only to obtain their times and bytes; nothing is recorded or written."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _TIMED = 5  # steps by which a machine's speed is measured, after a first one
 
 
 class ShortSimulations:
-    """Simulations of one recipe, each of a number of steps.
+    """Runs short simulations of one recipe, for forecasts.
 
     Args:
         size: number of workers.
-        trains: compute all gradients, as the program's communication depends on them.
+        trains: whether to compute all gradients, for programs whose communication depends on them.
     """
 
     def __init__(self, recipe: Recipe, size: int, training: PreparedTask, *, trains: bool = False) -> None:
@@ -48,12 +48,12 @@ class ShortSimulations:
         periods: Mapping[str, Period] | None = None,
         recorder: Recorder | None = None,
     ) -> Mapping[str, Any]:
-        """Simulate so many steps from the start, and return the summary of their trace.
+        """Simulate the first `steps` steps, and return the summary of their trace.
 
         Args:
-            intervals: in place of those of [record], for which some programs communicate.
-            periods: in place of the program's, by the names of its arguments.
-            recorder: receives what the ranks commit.
+            intervals: intervals that override those of [record], at which some programs communicate.
+            periods: periods that override the program's, by the names of its arguments.
+            recorder: the recorder that receives the ranks' commits.
         """
         trace = Trace(self._size)
         play(
@@ -71,7 +71,7 @@ class ShortSimulations:
 
 
 def _measured(recipe: Recipe, training: Training) -> Cluster:
-    """Return a cluster of which the time of a sample, that this machine takes, is a number: gradient and update."""
+    """Return the recipe's cluster with `seconds_per_sample` measured on this machine, for a gradient and an update."""
     batch = training.batch(0, 0, recipe.tables["program"].get("batch", 32))
     parameters, optimizer, taken = training.initial(), recipe.program.keywords.get("optimizer"), list[float]()
     update = None if optimizer is None else optimizer.update(training.layout)

@@ -1,4 +1,4 @@
-"""Parameters that need more than their place in a flat tensor: unused ones, and those that a run must refuse."""
+"""Handles parameters that need special treatment in a flat tensor: unused ones, and those that a run must reject."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ _SAMPLES = 2  # of the trial; few, so that a model with experts uses only some
 
 
 def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
-    """Refuse parameters that a run can't store or that would differ between workers, and a script's unfit optimizer.
+    """Reject parameters that a run can't store or that would diverge between workers, and an unsuitable optimizer.
 
     Raises:
-        RecipeError: for these.
+        RecipeError: for complex128 parameters, an embedding with `max_norm`, or an optimizer that does not fit the
+            model.
     """
     if not isinstance(training, Training):
         return
@@ -40,16 +41,17 @@ def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
     for name, module in training.gradient.objective.model.named_modules():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm and module.weight.requires_grad:
             raise RecipeError(
-                f"the model's `{name}` has `max_norm`: each worker would rescale other rows, and `{program}` exchanges"
-                " only gradients",
+                f"the model's `{name}` has `max_norm`: each worker would rescale different rows, and `{program}`"
+                " exchanges only gradients",
                 "leave out `max_norm`, and limit all rows in `forward`: `weight.data.renorm_(2, 0, max_norm)`",
             )
 
 
 def note_unused_parameters(training: PreparedTask, program: str, exchange: Exchange) -> Exchange:
-    """Set `often_unused` of a training's layout, if messages lose the marks of `quorate.core.missing_gradients`.
+    """Record in the layout which parameters often get no gradient, if the exchange would lose that information.
 
-    These are the parameters without a gradient on a small batch, which is the same on all workers.
+    This sets the layout's `often_unused` where messages don't keep the marks of `quorate.core.missing_gradients`. It
+    lists the parameters that get no gradient on a small batch, which is the same on all workers.
 
     Returns:
         The exchange with that layout.

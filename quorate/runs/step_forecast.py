@@ -1,7 +1,7 @@
-"""The forecast of a training that takes steps, from a few of them on the simulator's virtual clock.
+"""Forecasts a step-based training run by simulating a few of its steps on the virtual clock.
 
-The program runs for some steps, and once more for some whole periods of synchronisation longer; each further step takes
-what these took in the mean. What happens once counts once.
+The program is simulated for a few steps, and again for a few whole synchronisation periods more; each further step is
+assumed to cost the mean of the additional ones. One-time costs count once.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _NEVER = dict.fromkeys(_PAUSES, 0)
 
 
 def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-    """Forecast a run; see `quorate.runs.forecast.forecast`."""
+    """Forecast a whole run by extrapolating short simulations; see `quorate.runs.forecast.forecast`."""
     steps = _steps_of(recipe)
     period = recipe.program.keywords.get("period")
     adapts = period is not None and bool(stateful(period).needs)
@@ -55,7 +55,7 @@ def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     if work * ((2 + len(_PAUSES)) * first + further) > _QUICK:
         return of_trace(recipe, _from_shortest(recipe, simulations, steps), assumed)
     if adapts:
-        assumed += ("with the period of the first steps",)
+        assumed += ("assuming the period of the first steps",)
     short = simulations.run(first, _NEVER)
     total = extrapolated(short, simulations.run(first + further, _NEVER), (steps - first - further) / further)
     for name in _PAUSES:
@@ -67,7 +67,7 @@ def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
 
 
 def one_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-    """Forecast a step; see `quorate.runs.forecast.forecast_step`."""
+    """Forecast the mean cost of one step in steady state; see `quorate.runs.forecast.forecast_step`."""
     simulations, (first, further) = ShortSimulations(recipe, size, training), _lengths(recipe, _steps_of(recipe))
     short, long = (simulations.run(length, _NEVER) for length in (first, first + further))
     whole = added(long, short, -1)
@@ -75,6 +75,7 @@ def one_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
 
 
 def _steps_of(recipe: Recipe) -> int:
+    """Return the recipe's number of steps; raise NotForecast if its program has no such setting."""
     if recipe.steps is None:
         name = recipe.tables["program"]["name"]
         raise NotForecast(f"program `{name}` has no setting `steps`, so that its length is unknown")
@@ -82,7 +83,7 @@ def _steps_of(recipe: Recipe) -> int:
 
 
 def _from_shortest(recipe: Recipe, simulations: ShortSimulations, steps: int) -> Trace:
-    """Return the sums of a whole run of a large model: a local step and a synchronisation are simulated once each."""
+    """Estimate the trace totals of a large model's run by simulating one local step and one synchronisation."""
     periods = find_periods(recipe)
     never: dict[str, Period] = dict.fromkeys(periods, lambda step: False)
     short, long = (simulations.run(length, _NEVER, never) for length in (1, 2))
@@ -120,7 +121,7 @@ def _lengths(recipe: Recipe, steps: int) -> tuple[int, int]:
 
 
 def _cycle(period: StatefulPeriod, steps: int) -> tuple[int, int]:
-    """Return after how many steps synchronisations become periodic, and their period."""
+    """Return after how many steps the synchronisations become periodic, and the length of their period."""
     state = period.init()
     due = [step for step in range(1, steps + 1) if period.due(state, step)]
     if len(due) < 2 or period.needs:
@@ -134,7 +135,7 @@ def _cycle(period: StatefulPeriod, steps: int) -> tuple[int, int]:
 
 
 def _warm_up(codec: Any) -> int:
-    """Return the number of steps in which a codec's messages become smaller."""
+    """Return the number of warm-up steps during which a codec's messages shrink, including nested codecs."""
     if not is_dataclass(codec):
         return 0
     parts = [getattr(codec, each.name) for each in fields(codec)]
@@ -143,7 +144,7 @@ def _warm_up(codec: Any) -> int:
 
 
 def _varies(recipe: Recipe) -> bool:
-    """Return whether the time of a step is random: that of computing, or because workers are checked at random."""
+    """Return whether step times are random, because compute speeds are drawn per step or workers are spot-checked."""
     speeds = [recipe.cluster.seconds_per_sample, *(each.seconds_per_sample for each in recipe.cluster.node)]
     return "check" in recipe.program.keywords or any(
         isinstance(speed, Distribution) and speed.drawn == "step" for speed in speeds

@@ -1,8 +1,8 @@
 """The checkpoint that a run writes when a signal stops it.
 
-It is taken at the first possible step of which no rank has asked yet whether it has a checkpoint: programs prepare for
-one, so all ranks must get the same answer. A real worker that has written its file continues until all have done so, as
-the others may still need its messages.
+It is taken at the first possible step for which no rank has yet asked whether a checkpoint is due: programs prepare for
+a checkpoint, so all ranks must get the same answer. A real worker that has written its file continues until all have
+done so, as the others may still need its messages.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class StopCheckpoint:
     """Defers signals until a checkpoint is complete, and then lets them stop the run.
 
     Args:
-        barrier: steps between two moments at which a checkpoint is possible.
+        barrier: the number of steps between two points at which a checkpoint is possible.
         last: the run's last step; None if it is unknown.
-        log: is called with what happens after a signal.
+        log: callback that receives messages on what happens after a signal.
         peers: the other real workers; None if this process runs all ranks.
     """
 
@@ -48,7 +48,7 @@ class StopCheckpoint:
     ) -> None:
         self._signals, self._barrier, self._last, self._log, self._peers = signals, barrier, last, log, peers
         self.step: int | None = None
-        """Of the checkpoint, once it is chosen."""
+        """The step of the checkpoint, once it is chosen."""
         self.stopping = False
         """Whether the run is known to stop."""
         self._reached = 0  # the largest step that `is_due` has answered for
@@ -72,7 +72,7 @@ class StopCheckpoint:
 
     @contextmanager
     def writing(self, step: int) -> Iterator[None]:
-        """Let a checkpoint be written however long that takes; after the chosen one, stop the run."""
+        """Return a context for writing a checkpoint without a timeout; after the chosen checkpoint, stop the run."""
         self._writing = True
         try:
             yield
@@ -103,10 +103,10 @@ class StopCheckpoint:
             self._close()
 
     def end_training(self, *, complete: bool) -> None:
-        """Stop the run if a signal has arrived in its last steps, and defer no further one.
+        """Stop the run if a signal arrived during its last steps, and stop deferring signals.
 
         Args:
-            complete: the program has done its last step, which has a checkpoint.
+            complete: whether the program has done its last step, which has a checkpoint.
         """
         if self._peers is not None and complete:
             with suppress(RuntimeError):
@@ -120,12 +120,14 @@ class StopCheckpoint:
             self._signals.interrupt()
 
     def _close(self) -> None:
+        """Stop deferring signals, and end the watcher thread."""
         self._closed, self._signals.deferred = True, False
         self._signals.wakeups.put(None)
         self._watcher.join()
         self._chosen.set()
 
     def _choose(self, reached: int) -> None:
+        """Choose the first possible checkpoint step after step `reached`, and announce it."""
         step = (reached // self._barrier + 1) * self._barrier
         self.step = step if self._last is None else min(step, self._last)
         self._chosen.set()
@@ -153,13 +155,14 @@ class StopCheckpoint:
                 self._signals.wakeups.get(timeout=_IDLE)
 
     def _is_stopping(self) -> bool:
+        """Return whether the other workers have agreed to stop; False if there are none, or the store is gone."""
         try:
             return self._peers is not None and self._peers.is_stopping()
         except RuntimeError:
             return False
 
     def _await_checkpoint(self) -> str | None:
-        """Wait until the checkpoint is complete; return why it won't be, or None."""
+        """Wait until the checkpoint is complete; return None, or the reason why it can't be completed."""
         began, peers, seconds = time.monotonic(), self._peers, self._signals.seconds
         while not self._closed:
             if peers is not None:
@@ -180,6 +183,7 @@ class StopCheckpoint:
         return None
 
     def _join_stop(self, peers: StopAgreement) -> None:
+        """Pass this rank's stop request on to its peers, and report the step it has reached once they agree to stop."""
         if self._signals.requested:
             peers.request_stop()
         if peers.is_stopping():
@@ -191,7 +195,7 @@ class StopCheckpoint:
 def stop_checkpoint(
     recipe: Recipe, size: int, log: Callable[[str], None], peers: StopAgreement | None = None
 ) -> StopCheckpoint | None:
-    """Return what writes a run's checkpoint after a signal; None if it has no checkpoints, or handles no signals."""
+    """Create the handler that checkpoints a run after a signal; None without checkpoints or signal handling."""
     signals = stop_signals.current()
     if signals is None or not recipe.record.checkpoint:
         return None

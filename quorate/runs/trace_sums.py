@@ -1,4 +1,4 @@
-"""What a whole run takes, from the traces of shorter simulations of it."""
+"""Extrapolates the cost of a whole run from the traces of shorter simulations."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from quorate.runs.recipe.recipe import Recipe
 
 _SUMS = ("computing_seconds", "sent_bytes", "away_seconds")
 Trace: TypeAlias = Mapping[str, Any]
-"""The summary of a trace, or its sums."""
+"""The summary of a trace, or just its totals."""
 
 
 class NotForecast(RecipeError):
-    """A run may be possible, but can't be forecast."""
+    """Raised if a run may be possible, but can't be forecast."""
 
 
 @dataclass(frozen=True)
 class Forecast:
-    """What a whole run takes.
+    """The forecast time, traffic and energy of a whole run.
 
     Args:
-        seconds: of the run's clock.
-        bytes: sent by all workers.
-        assumptions: under which this holds, in words.
-        computing_seconds: of all workers together; 0 if that is not known.
+        seconds: the duration on the run's clock.
+        bytes: the total bytes that all workers send.
+        assumptions: the assumptions behind the forecast, in words.
+        computing_seconds: the compute time of all workers together; 0 if it is not known.
     """
 
     seconds: float
@@ -38,17 +38,17 @@ class Forecast:
 
 
 def early(recipe: Recipe) -> tuple[str, ...]:
-    """Return what a forecast assumes of a recipe with early stopping."""
+    """Return the forecast's assumption that the run does not stop early; () without early stopping."""
     return () if recipe.early_stopping.metric is None else ("if it does not stop early",)
 
 
 def extrapolated(short: Trace, long: Trace, more: float) -> Trace:
-    """Return the sums of a trace that is longer by `more` times the difference of two."""
+    """Extrapolate trace totals linearly: `long + more * (long - short)`."""
     return added(long, added(long, short, -1), more)
 
 
 def added(one: Trace, other: Trace, factor: float) -> Trace:
-    """Return the sums of a trace plus a factor times those of another one."""
+    """Return the trace totals `one + factor * other`."""
     workers = [
         {name: a[name] + factor * b[name] for name in _SUMS}
         for a, b in zip(one["workers"], other["workers"], strict=True)
@@ -57,7 +57,7 @@ def added(one: Trace, other: Trace, factor: float) -> Trace:
 
 
 def of_trace(recipe: Recipe, trace: Trace, assumptions: tuple[str, ...]) -> Forecast:
-    """Return the forecast of a run with these sums."""
+    """Build the `Forecast` of a run from its trace totals."""
     sent = sum(worker["sent_bytes"] for worker in trace["workers"])
     computing = sum(worker["computing_seconds"] for worker in trace["workers"])
     return Forecast(trace["seconds"], sent, energy(recipe.cluster, trace), assumptions, computing)

@@ -1,16 +1,16 @@
 """The histogram of an update's entries over the steps of a run, which tells how well it can be compressed.
 
-Every so many steps a run writes to `histogram.jsonl` how many entries of each magnitude rank 0's update has, and the
-share of its energy in the largest ones. The update is taken before any codec, without the residual of error feedback.
+At regular intervals, a run writes to `histogram.jsonl` how many entries of each magnitude rank 0's update has, and the
+fraction of its energy in the largest ones. The update is taken before any codec, without the error feedback residual.
 
 Keys:
     step: number of steps done.
     entries: d, the size of the update.
     zeros, wrong: numbers of entries that are 0, and that are NaN or infinite; these are in no bin.
-    first: b of the first bin.
+    first: the index b of the first bin.
     positive, negative: number of entries in each bin, with 2^(b / 2) <= |x| < 2^((b + 1) / 2).
-    mean, sigma, kurtosis: of the finite entries; the kurtosis of a normal distribution is 3.
-    top: [k, the share of the energy ||x||^2 that the k largest entries hold], for k / d = 0.001 and 0.01.
+    mean, sigma, kurtosis: the moments of the finite entries; the kurtosis of a normal distribution is 3.
+    top: [k, the fraction of the energy ||x||^2 in the k largest entries], for k / d = 0.001 and 0.01.
 
 Source: Shi, Chu, Cheung and See, "Understanding top-k sparsification in distributed deep learning", 2019 (arXiv
 1911.08772): gradients are bell-shaped, so that top-k loses at most (1 - k / d)^2 of their energy, not only 1 - k / d.
@@ -35,7 +35,7 @@ _BINS = 2 * _OUTERMOST + 1
 
 
 def measure(x: Tensor) -> dict[str, Any]:
-    """Return the distribution of an update's entries.
+    """Compute the histogram, moments and top-k energy of an update's elements.
 
     Args:
         x: (d,), floating; it is only read.
@@ -55,6 +55,7 @@ def measure(x: Tensor) -> dict[str, Any]:
 
 
 def _binned(x: Tensor) -> dict[str, Any]:
+    """Count the positive and the negative elements in logarithmic magnitude bins, each a factor of sqrt(2) wide."""
     counts = torch.zeros(2 * _BINS, dtype=torch.int64, device=x.device)
     for chunk in x.split(_CHUNK):
         chunk = chunk[chunk != 0].double()
@@ -74,6 +75,7 @@ def _binned(x: Tensor) -> dict[str, Any]:
 
 
 def _moments(x: Tensor, largest: float) -> dict[str, Any]:
+    """Return the mean, standard deviation and kurtosis of x, scaled by `largest` internally to avoid overflow."""
     if not largest:
         return {"mean": 0.0 if len(x) else None, "sigma": 0.0 if len(x) else None, "kurtosis": None}
     chunks, n = x.split(_CHUNK), len(x)
@@ -88,6 +90,7 @@ def _moments(x: Tensor, largest: float) -> dict[str, Any]:
 
 
 def _energy(size: Tensor, largest: float, ratio: float) -> list[Any]:
+    """Return [k, fraction of the squared norm in the k largest magnitudes], with k = `ratio` times their number."""
     k = min(len(size), max(1, round(ratio * len(size))))
     if not largest:
         return [k, None]
@@ -112,11 +115,11 @@ class JsonLines(Protocol):
 class Histograms:
     """Records the distribution of rank 0's updates, one line for each step that is due.
 
-    Due is the first synchronisation at or after each multiple of `interval` steps.
+    The first synchronisation at or after each multiple of `interval` steps is due.
 
     Args:
         lines: the file; None for no recording.
-        interval: in steps, at least 1 if there are lines.
+        interval: the number of steps between two histograms; at least 1 if there is a file.
     """
 
     def __init__(self, lines: JsonLines | None, interval: int) -> None:

@@ -129,7 +129,7 @@ def test_members_that_come_and_go_keep_the_choice(tmp_path):
         ),
         (
             {"collective": {"name": "ring"}},
-            "`adaptive` chooses the collective, too\nhint: leave out [collective]",
+            "`adaptive` also chooses the collective, so the recipe can't set one\nhint: leave out [collective]",
         ),
         ({"codec": {**TWO, "candidates": ["tpo_k"]}}, "`adaptive` has no candidate `tpo_k`\nhint: did you mean"),
         ({"codec": {**TWO, "candidates": []}}, "adaptive has no candidates to choose from"),

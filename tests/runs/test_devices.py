@@ -282,7 +282,7 @@ def test_the_users_own_training_function_says_that_it_chooses_the_device(tmp_pat
     [
         ({"program": SYNCHRONOUS}, "federated programs only"),
         (FEDERATED | {"privacy": {"example_clip_norm": 1.0}}, "DP-SGD"),
-        (FEDERATED | {"task": {"name": "svm", **TASKS["svm"]}}, "tensors of float64"),
+        (FEDERATED | {"task": {"name": "svm", **TASKS["svm"]}}, "has float64 tensors"),
     ],
 )
 def test_apples_gpu_is_refused_where_float64_is_needed(tables, reason, folder, tmp_path, monkeypatch):
@@ -296,7 +296,7 @@ def test_apples_gpu_is_refused_where_float64_is_needed(tables, reason, folder, t
     [
         (0.0, 0.0, {"device": "cuda"}, "tolerance = 0.01"),
         (0.0, 0.0, {"threads": 2}, "tolerance = 0.01"),
-        (0.01, 0.5, {"device": "cuda"}, "draws random numbers"),
+        (0.01, 0.5, {"device": "cuda"}, "uses random numbers"),
     ],
 )
 def test_a_client_refuses_audits_that_would_exclude_it(

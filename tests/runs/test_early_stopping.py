@@ -158,7 +158,7 @@ def test_a_metric_that_is_never_a_number_selects_nothing(tmp_path):
     recipe = recipe_for(noisy_task(metrics={"auc": lambda output, y: math.nan}), {"metric": "auc", "patience": 1}, 3)
     result = runs.simulate(recipe, 2, tmp_path / "run")
     assert (result["steps"], result.get("selected_on")) == (3, None)
-    assert "no evaluation gave a number" in run_folder.read(tmp_path / "run")["selection_warning"]
+    assert "no evaluation produced a value" in run_folder.read(tmp_path / "run")["selection_warning"]
 
 
 def test_an_unknown_direction_is_asked_for_unless_a_release_has_begun_the_run(tmp_path):
@@ -223,7 +223,10 @@ def test_epochs_are_turned_into_steps(tmp_path):
     [
         ({"buffers": {"name": "local"}}, r"`local` is for clients of a federation"),
         ({"early_stopping": {"validation": 0.1}}, "has `validation`, but no `metric`"),
-        ({"early_stopping": {"metric": "loss"}, "program": {"name": "pipeline", "steps": 5}}, "has others elsewhere"),
+        (
+            {"early_stopping": {"metric": "loss"}, "program": {"name": "pipeline", "steps": 5}},
+            "holds part of the model on other ranks",
+        ),
         (
             {"buffers": {"name": "first"}, "program": {"name": "local_sgd", "steps": 5}},
             "`first` needs workers with equal",

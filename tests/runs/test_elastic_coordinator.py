@@ -34,7 +34,7 @@ def test_changes_of_the_members_are_reported_with_the_stall_of_a_member_that_sta
         store.set(f"event/{number}", json.dumps(line))
     workers._read_events()
     workers._read_events()
-    assert logged == ["step 8: a left and d joined; 3 workers go on after 0.50 s"]
+    assert logged == ["step 8: a left and d joined; 3 workers continue after 0.50 s"]
     assert [each.get("stall") for each in events(tmp_path)] == [None, None, 0.5]
     assert events(tmp_path)[1]["stayed"] == ["b", "c"]
 

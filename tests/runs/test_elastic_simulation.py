@@ -84,7 +84,7 @@ def test_the_run_folder_holds_the_membership_changes(tmp_path, monkeypatch, caps
     out, err = capsys.readouterr()
     result = json.loads(out.splitlines()[-1])
     assert err == (
-        "step 3: rank 1 left; 3 workers go on after 0.18 s\nstep 5: rank 1 joined; 4 workers go on after 0.12 s\n"
+        "step 3: rank 1 left; 3 workers continue after 0.18 s\nstep 5: rank 1 joined; 4 workers continue after 0.12 s\n"
     )
     first, without, stall, with_it, second_stall = events(tmp_path / run)
     assert first["members"] == ["rank 0", "rank 1", "rank 2", "rank 3"]
@@ -112,7 +112,7 @@ def test_a_fault_tolerant_program_continues_and_can_be_resumed(step, tmp_path):
     whole = runs.simulate(recipe, 4, tmp_path / "whole", log=log.append)
     (line,) = events(tmp_path / "whole")
     assert (line["left"], line["clock"]) == (["rank 1"], pytest.approx(0.3))
-    assert log == [f"step {line['step']}: rank 1 left; 3 workers go on"]
+    assert log == [f"step {line['step']}: rank 1 left; 3 workers continue"]
     with pytest.raises(KeyboardInterrupt):
         runs.simulate(recipe, 4, tmp_path / "stopped", progress=stop_from(step))
     resumed = runs.resume(tmp_path / "stopped")
@@ -156,7 +156,7 @@ def test_events_after_the_end_change_no_bit(ready, tmp_path):
         (
             "first_run",
             with_events(event("crash", 1.0, 1)) | {"partition": {"name": "shards"}},
-            "when the workers change, the samples are divided anew, so the partition `shards` can't be kept",
+            "when the workers change, the samples are redistributed, so the partition `shards` can't be kept",
             'name = "iid" in [partition]',
         ),
         (
@@ -185,7 +185,7 @@ def test_events_that_a_program_can_not_survive_are_refused_before_the_run(ready,
     with pytest.raises(RecipeError) as error:
         schedule_of(recipe, 4)
     if problem is None:
-        assert error.value.problem.startswith("with the 3 workers from 1 s on: ")
+        assert error.value.problem.startswith("with the 3 workers that are present from 1 s: ")
     else:
         assert (error.value.problem, error.value.hint) == (problem, hint)
 

@@ -16,7 +16,7 @@ def test_a_synchronous_recipe_can_be_run_elastically(tmp_path):
     ("changes", "message"),
     [
         ({"partition": {"name": "by_size"}}, "which the partition `by_size` does not allow"),
-        ({"processes": {"device": "cuda"}}, "an elastic run uses gloo, on the CPU"),
+        ({"processes": {"device": "cuda"}}, "an elastic run supports only the CPU, because it uses gloo"),
     ],
 )
 def test_an_unsupported_recipe_is_refused_before_workers_start(tmp_path, changes, message):

@@ -223,7 +223,7 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("x", "warned"),
     [
-        (torch.full((2, 64), 255), "reach 255, and those of the task 1: scale them alike"),
+        (torch.full((2, 64), 255), "reach 255, but the task's reach only 1: scale them in the same way"),
         (torch.tensor([[0.0] * 64, [torch.nan] * 64]), "1 of 2 inputs hold a NaN"),
     ],
 )
@@ -238,7 +238,7 @@ def test_inputs_that_make_no_sense_are_questioned(run, x, warned):
 
 def test_targets_that_can_not_be_are_refused(run, tmp_path, monkeypatch, capsys):
     np.savez(tmp_path / "odd.npz", x=np.zeros((3, 64), dtype=np.float32), y=np.array([1, 2, 77]))
-    assert "are not like the task's" in refusal(monkeypatch, capsys, "predict", run, tmp_path / "odd.npz")
+    assert "don't match the task's" in refusal(monkeypatch, capsys, "predict", run, tmp_path / "odd.npz")
 
 
 def test_a_run_that_has_not_ended_has_no_model(tmp_path, monkeypatch, capsys):

@@ -146,7 +146,7 @@ def test_a_checkpoint_of_another_model_is_refused(recorder, training, tmp_path):
 
 @pytest.mark.parametrize("facts", [{}, {"wall_seconds": "x"}, {"wall_seconds": 1, "interval": [], "trace": {}}])
 def test_a_checkpoint_without_the_facts_of_a_run_is_refused(facts, recorder):
-    with pytest.raises(QuorateError, match="the checkpoint of step 3 is not of a run: it lacks"):
+    with pytest.raises(QuorateError, match="the checkpoint of step 3 does not belong to a run: it lacks"):
         recorder(Checkpoint(3, {}, {}, [facts]))
 
 

@@ -1,4 +1,4 @@
-"""How good a run's model is beside a constant guess and, if experiments show it, why it is not better.
+"""Compares a run's model with a constant baseline and, if it is poor, runs experiments to find the cause.
 
 `evidence` holds what is known of the run, `suspects` lists the changes that could help, and `experiments` tries them.
 """
@@ -24,7 +24,7 @@ ENTRY = "diagnosis"
 SWITCH = "QUORATE_EXPERIMENTS"
 """The environment variable whose value 0 turns off the experiments at the end of all runs."""
 AUTOMATIC = 2e12
-"""The multiplications that experiments may take without being asked: a few minutes of a core."""
+"""The compute budget, in multiplications, of experiments that run without confirmation: a few CPU core minutes."""
 _PERSONAL = ("ditto", "fed_per", "fed_rep", "local_only")  # algorithms whose result is not the server's model
 _COMPARED = ("a constant guess", INITIAL, *BASELINES.values())
 _UNKNOWN = "the cause is unknown"
@@ -33,22 +33,23 @@ _UNKNOWN = "the cause is unknown"
 def diagnose(
     evidence: Evidence, confirm: Callable[[str], bool] | None = None, log: Callable[[str], None] = lambda text: None
 ) -> dict[str, Any]:
-    """Return the diagnosis of a run; {} if its model was not measured.
+    """Return the diagnosis of a run; {} if its model was not evaluated.
 
     Args:
-        confirm: A function that is told the cost of the experiments, and returns whether they are run. None: they are
-            run if the result looks suspicious and they are cheap.
+        confirm: A callback that receives the cost of the experiments and returns whether to run them. None: run them if
+            the result looks suspicious and they are cheap.
         log: A function that is called with a line of text before experiments begin.
 
     Keys:
-        sentence: how good the model is beside its baselines, and the cause if one was shown.
-        cause: the name of the cause; null if the experiments have singled out none, or were not run.
-        why: what the experiments have measured, or why there were none.
+        sentence: the model's metric compared with its baselines, and the cause if one was found.
+        cause: the name of the cause; null if the experiments found no single cause, or were not run.
+        why: the results of the experiments, or the reason why none were run.
         hint: the change that has helped; null without a cause.
-        skill: the share of the way from a constant guess, 0, to a perfect model, 1; null if there is no such guess.
+        skill: the metric rescaled so that a constant guess is 0 and a perfect model is 1; null if there is no such
+            baseline.
         measure: the metric by which the run is judged: "accuracy", "auc" or "test_loss".
-        values: its value by name: "this run", "a constant guess", and further baselines.
-        experiments: for each one, its `change`, `seed` and `value`; the value is null if the training diverged, or
+        values: the metric's value for "this run", "a constant guess", and further baselines.
+        experiments: the `change`, `seed` and `value` of each experiment; the value is null if training diverged, or
             failed with a `problem`.
         classes: each worker's numbers of samples by class; null if there are none, or more than 50 workers.
         samples: the approximate number of gradients of single samples that the experiments have computed.
@@ -93,21 +94,21 @@ def diagnose(
 
 
 def find_obstacle(evidence: Evidence) -> str | None:
-    """Return why no experiment is possible on a run; None if they are."""
+    """Return the reason why no diagnostic experiments can be run on a run; None if they can."""
     if getattr(evidence.training.task, "trains_itself", False):
-        return "experiments change settings of the training, which the task's own code has"
+        return "experiments change training settings, but this task trains with its own code"
     if evidence.tested is None:
         return "experiments need the training data, test data and the whole model on this machine"
     plan, algorithm = evidence.recipe.plan(evidence.size), evidence.recipe.tables.get("algorithm", {}).get("name")
     if plan.divided or plan.by_columns or algorithm in _PERSONAL:
         return "experiments need one model that all workers share"
     if evidence.guess is None or len(evidence.tested.training.task.test) < 2:
-        return "experiments need a constant guess to compare with, and this task's loss has none"
+        return "experiments need a constant baseline to compare with, and this task's loss has none"
     return None
 
 
 def _ask(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], bool] | None) -> tuple[bool, str]:
-    """Return whether the experiments may be run, and what the user should know about that."""
+    """Decide, by asking the user or by cost, whether to run the experiments; return that and a note for the user."""
     total, once, privacy = experiments.count_total_cost(), experiments.count_cost(), evidence.recipe.privacy
     cost = f"The experiments take about {total / once:.0f} times the run's computation ({total:.0e} multiplications)."
     is_real = evidence.facts["engine"] != "simulator" and evidence.recipe.plan(evidence.size).federated
@@ -122,7 +123,7 @@ def _ask(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], 
 
 
 def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[str, Any]) -> str:
-    """Run the experiments, put their result into the diagnosis, and return the end of its sentence."""
+    """Run the experiments, store their result in `found`, and return the last clause of the diagnosis sentence."""
     helping, unchanged = experiments.find_causes()
     label, caution = LABELS[evidence.measure], found["why"]
 
@@ -134,36 +135,36 @@ def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[s
         suspect, best = helping[0]
         ending = suspect.cause
         why = (
-            f"With {best.change.text}, the same training reaches {label} {show(best.value)} (without:"
+            f"With {best.change.text}, the same run reaches {label} {show(best.value)} (without:"
             f" {show(unchanged.value)}). A second seed confirms this, and no other change tried helps as much."
         )
         found |= {"cause": suspect.name, "hint": best.change.text}
     elif helping:
         ending = f"several changes help, so {_UNKNOWN}"
         listed = "; ".join(f"{show(outcome.value)} with {outcome.change.text}" for _, outcome in helping)
-        why = f"The same training reaches {label} {listed} (without a change: {show(unchanged.value)})."
+        why = f"The same run reaches {label} {listed} (without a change: {show(unchanged.value)})."
     else:
         listed = "; ".join(
             f"{each['change']}{' and a second seed' * (each['seed'] != evidence.recipe.seed)}:"
             f" {'failed' if each['problem'] else show(each['value'])}"
             for each in experiments.done
         )
-        why = f"The experiments single out no cause. The {label} with {listed}."
+        why = f"The experiments found no single cause. The {label} with {listed}."
     found["why"] = f"{why} {caution}".strip()
     return ending
 
 
 def _describe_result(evidence: Evidence) -> str:
-    """Return how good the model is beside its baselines, without a full stop."""
+    """Describe the model's metric and its baselines in one sentence, without a full stop."""
     if evidence.diverged or evidence.value is None:
         return "The training diverged"
     label, values = LABELS[evidence.measure], evidence.values
     text = f"{label[0].upper()}{label[1:]} {evidence.value:.4g}"
     if evidence.measure == "auc" and "accuracy" in evidence.measures:
-        text = f"Accuracy {evidence.measures['accuracy']:.4g} says little, since one class is frequent; {text}"
+        text = f"Accuracy {evidence.measures['accuracy']:.4g} says little, since the classes are imbalanced; {text}"
     if evidence.guess is None:
         return text
-    *first, last = (f"{values[name]:.4g} of {name}" for name in values if name in _COMPARED)
-    listed = f"{', '.join(first)} and {last}" if first else last
+    names = {"a constant guess": "mean baseline" if evidence.measure == "test_loss" else "majority-class baseline"}
+    listed = "; ".join(f"{names.get(name, name)}: {values[name]:.4g}" for name in values if name in _COMPARED)
     is_worse = evidence.skill(evidence.value) < -AT_CHANCE
-    return f"{text}, beside {listed}{', so the model is worse than that guess' * is_worse}"
+    return f"{text} ({listed}){', which is worse than a constant prediction' * is_worse}"

@@ -19,7 +19,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 __path__: list[str] = []  # so that the modules of the former package `causes` are found
-CAUSES, GAVE_UP = __name__, "Why is not known: the short trainings that could show it took too long."
+CAUSES, GAVE_UP = __name__, "The cause is unknown: the trial runs that could show it took too long."
 GAIN, PLACE, MAGNITUDES = 0.15, 0, (1, 2, 3, 5)
 MULTIPLICATIONS, SECONDS, STEPS, TRIALS = 2e10, 10.0, 300, 10
 
@@ -34,11 +34,13 @@ class Finding(NamedTuple):
 
 
 def _ask_for(*names: str) -> Callable[[Evidence], Finding | None]:
+    """Return a function that diagnoses a run and returns a `Finding` if its cause is one of `names`."""
+
     def find(evidence: Evidence) -> Finding | None:
         found = diagnose(evidence) if names else {}
         if found.get("cause") not in names:
             return None
-        return Finding(found["sentence"].partition(": ")[2].rstrip("."), found["why"], found["hint"], found["cause"])
+        return Finding(found["sentence"].rpartition(": ")[2].rstrip("."), found["why"], found["hint"], found["cause"])
 
     return find
 
@@ -52,12 +54,12 @@ better_alone = contradicting_labels = diverged_replicas = unbalanced_classes = u
 
 
 class TooSlow(Exception):
-    """Is no longer raised."""
+    """An exception that is no longer raised."""
 
 
 @dataclass
 class Trials:
-    """Short trainings on one machine."""
+    """Short trial runs on one machine."""
 
     training: Training
     tested: Tested
@@ -70,11 +72,11 @@ class Trials:
     steps = STEPS
 
     def pooled(self, steps: int) -> dict[str, float]:
-        """Train for a number of steps, and return the measures."""
+        """Train on the pooled data for a number of steps, and return the test metrics."""
         return self.measures(steps=steps)
 
     def measures(self, factor: float = 1.0, *, scaled: bool = False, steps: int | None = None) -> dict[str, float]:
-        """Train with a factor of the learning rate, and return the measures; {} if the loss is not finite."""
+        """Train with the learning rate times `factor`, and return the test metrics; {} if the loss is not finite."""
         training, used, data, x = self.training, self.training.gradient, self.training.train, self.tested.x
         if scaled and (scale := find_scale(data.x)) is not None:
             data, x = Data((data.x - scale[0]) / scale[1], data.y), (x - scale[0]) / scale[1]

@@ -1,4 +1,4 @@
-"""What is known of a run without training again: its measures, its baselines, and the metric that fits its task."""
+"""What is known about a run without retraining: its metrics, its baselines, and the metric that suits its task."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ _RANKED = 20_000  # test samples of an AUC
 
 
 def is_comparable(comparison: Mapping[str, Any], accuracy: float | None) -> bool:
-    """Return whether the clients' baselines may stand beside a run's accuracy on the common test data.
+    """Return whether the clients' baselines can be compared with the run's accuracy on the common test data.
 
-    Clients measure on their own samples, or weight the classes by their own shares. So the federated model must have
-    about the same accuracy by both methods.
+    Clients evaluate on their own samples, or weight the classes by their own class frequencies. So the federated model
+    must have about the same accuracy under both methods.
 
     Args:
         comparison: The `comparison` of `run.json`.
@@ -50,15 +50,15 @@ def is_comparable(comparison: Mapping[str, Any], accuracy: float | None) -> bool
 class Evidence:
     """The facts about a run; each is computed when it is first needed.
 
-    Skill is the share of the way from a constant guess, 0, to a perfect model, 1. For the mean squared error it is R².
+    Skill rescales a metric so that a constant baseline is 0 and a perfect model 1. For the mean squared error it is R².
 
     Args:
         where: The run's folder.
         size: The number of ranks.
         parameters: The trained parameters; None if the loss was not finite.
-        measures: The model's measures on the test data.
+        measures: The model's metrics on the test data.
         trace: The summary of all ranks; None if the run did not end.
-        baselines: The measures of other trainings, by name.
+        baselines: The metrics of baseline runs, by name.
     """
 
     where: Path
@@ -82,7 +82,7 @@ class Evidence:
 
     @cached_property
     def tested(self) -> Tested | None:
-        """Some test samples; None if this machine lacks the data or a part of the model."""
+        """A sample of the test data; None if this machine lacks the data or part of the model."""
         training = self.training
         if not isinstance(training, Training) or training.task.train.absent or training.measured_jointly:
             return None
@@ -95,7 +95,7 @@ class Evidence:
 
     @cached_property
     def measure(self) -> str:
-        """The metric by which the run is judged: the AUC if one class is frequent, else accuracy, else the loss."""
+        """The metric by which the run is judged: AUC if the classes are imbalanced, else accuracy, else the loss."""
         if self.tested is None:
             return "accuracy" if "accuracy" in self.measures else "test_loss"
         task, y = self.tested.training.task, self.tested.y
@@ -110,7 +110,7 @@ class Evidence:
 
     @cached_property
     def value(self) -> float | None:
-        """The run's value of `measure`."""
+        """The run's value of the metric `measure`; None if it diverged or was not evaluated."""
         if self.diverged or self.measure != "auc" or self.tested is None:
             return None if self.diverged else self.measures.get(self.measure)
         if "auc" in self.measures or not isinstance(self.parameters, Tensor):
@@ -128,7 +128,7 @@ class Evidence:
         return output_of(training.gradient.objective, x, y, training.device), y
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> float:
-        """Return `measure` of a model's outputs; NaN if it has no value for them."""
+        """Compute the metric `measure` from a model's outputs and the targets; NaN if it is undefined."""
         assert self.tested is not None
         if self.measure != "auc":
             return self.tested.training.measure_outputs(outputs, y)[0].get(self.measure, nan)
@@ -140,14 +140,14 @@ class Evidence:
 
     @cached_property
     def guess(self) -> float | None:
-        """The measure of a constant guess; None if a loss is negative, since that of a perfect model is not known."""
+        """The metric of the constant baseline; None if a loss is negative, since the perfect value is then unknown."""
         if self.tested is None or self.measure == "auc":
             return None if self.tested is None else 0.5
         found = self.tested.guess.get(self.measure)
         return found if found is not None and min(found, self.measures.get(self.measure, 0.0)) >= 0 else None
 
     def skill(self, value: float | None) -> float:
-        """Return the skill of a value of `measure`; 0 if it is not finite."""
+        """Rescale a metric value so that the constant baseline is 0 and a perfect model 1; 0 if it is not finite."""
         if value is None or self.guess is None or not isfinite(value):
             return 0.0
         perfect = 0.0 if self.measure == "test_loss" else 1.0

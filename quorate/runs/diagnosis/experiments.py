@@ -50,7 +50,7 @@ class Outcome:
     """The result of an experiment.
 
     Args:
-        value: The evidence's measure on the test samples; NaN if the training diverged or failed.
+        value: The run's main metric on the test samples; NaN if the training diverged or failed.
         skills: The skill on each block of the test samples; 0 if the model is no better than a constant guess.
         problem: Why the training failed, unless it diverged.
     """
@@ -66,7 +66,9 @@ class Outcome:
         return fmean(self.skills)
 
     def beats(self, other: Outcome, margin: float) -> bool:
-        """Return whether the skill is higher by a margin, and by more than the noise of the test samples."""
+        """Return whether the skill exceeds that of `other` by more than `margin` and by more than the sampling
+        noise.
+        """
         differences = [mine - theirs for mine, theirs in zip(self.skills, other.skills, strict=False)]
         return fmean(differences) > max(margin, _ERRORS * stdev(differences) / sqrt(len(differences)))
 
@@ -91,16 +93,17 @@ class Experiments:
         self.done: list[dict[str, Any]] = []
         """The `experiments` of the diagnosis."""
         self.samples = 0
-        """The approximate number of gradients of single samples that they have computed."""
+        """The approximate number of per-sample gradients that the experiments have computed."""
         self._per_sample, self._per_batch = self._count_multiplications(evidence)
         self._blocks = self._divide_test_samples()
 
     def _count_multiplications(self, evidence: Evidence) -> tuple[float, float]:
-        """Return the approximate cost of the gradient of a sample, and the further cost of a batch."""
+        """Estimate the multiplications of one sample's gradient, and the additional overhead per batch."""
         assert evidence.tested is not None
         counts = list[float]()
 
         def count(layer: nn.Module, _: Any, output: Any) -> None:
+            """Record the multiplications of one layer's forward pass; a forward hook."""
             output = output[0] if isinstance(output, tuple) else output
             if isinstance(output, Tensor) and output.dim() and not isinstance(layer, nn.Embedding | nn.EmbeddingBag):
                 width = output.shape[1 if isinstance(layer, nn.modules.conv._ConvNd) else -1]
@@ -115,7 +118,7 @@ class Experiments:
         return 3 * sum(counts), _PER_LAYER * max(len(counts), 3) + 50 * self._training.layout.numel
 
     def _divide_test_samples(self) -> list[Tensor]:
-        """Return blocks of test samples; for an AUC, each has its share of every class."""
+        """Split the test sample indices into blocks, stratified by class if the metric is AUC."""
         test, blocks = self._task.test, _BLOCKS
         order = torch.randperm(len(test), generator=self._training.rand.fold("diagnosis", "blocks").generator())
         order = order[: min(_TESTED, _BLOCKS * self._training.evaluation_batch)]
@@ -126,7 +129,7 @@ class Experiments:
         return [order[first::blocks] for first in range(blocks)]
 
     def _count_gradients(self, recipe: Recipe) -> tuple[float, float]:
-        """Return the approximate numbers of batches and of samples whose gradients a training computes."""
+        """Estimate the numbers of batches and of samples for which a run of the recipe computes gradients."""
         program, shard = recipe.tables["program"], self._training.samples / self._training.size
         batch = min(program["batch"], shard) if isinstance(program.get("batch"), int) else shard
         batches = program.get("steps", 1) * self._training.size
@@ -148,11 +151,11 @@ class Experiments:
         return cost
 
     def count_total_cost(self) -> float:
-        """Return the multiplications of all experiments, with two sizes of each change and the second seed."""
+        """Estimate the multiplications of all experiments, counting two sizes of each change and the second seed."""
         return 4 * self.count_cost() + sum(self.count_cost(each) for one in self.suspects for each in one.changes[:2])
 
     def find_causes(self) -> tuple[list[tuple[Suspect, Outcome]], Outcome]:
-        """Try all suspects.
+        """Try the changes of all suspected causes, and return those that improve the model.
 
         Returns:
             The suspects whose changes help, best first, and the outcome without a change. There is exactly one suspect
@@ -186,12 +189,13 @@ class Experiments:
         return helping[:1], unchanged
 
     def _helps(self, suspect: Suspect, outcome: Outcome, unchanged: Outcome) -> bool:
+        """Return whether an outcome clearly beats both the unchanged experiment and the run's own result."""
         margin = max(_LEAST_GAIN, _LOST[suspect.is_general] * outcome.skill)
         own = self._evidence.skill(self._evidence.value)  # early stopping may have kept a better model
         return outcome.beats(unchanged, margin) and outcome.skill > own + margin
 
     def _try_sizes(self, suspect: Suspect, unchanged: Outcome) -> Outcome:
-        """Return the best outcome of a suspect's changes."""
+        """Try a suspect's changes in increasing size until one harms or suffices, and return the best outcome."""
         outcomes, before = list[Outcome](), unchanged
         for change in suspect.changes:
             outcomes.append(last := self.run(change))
@@ -203,7 +207,7 @@ class Experiments:
         return max(outcomes, key=lambda each: each.skill)
 
     def run(self, change: Change, seed: int = 0) -> Outcome:
-        """Carry out one experiment.
+        """Simulate the run with one change, record the experiment, and return its outcome.
 
         Args:
             seed: 0 for the seed of the run, 1 for a second one.
@@ -222,7 +226,7 @@ class Experiments:
         return outcome
 
     def train_pooled(self) -> tuple[int, Mapping[str, float]]:
-        """Train on one machine with all data, for as many steps as a worker has made; return steps and measures."""
+        """Train on one machine with all data for as many steps as one worker made; return the steps and metrics."""
         batches, samples = self._count_gradients(self.recipe)
         program = self.recipe.tables["program"]
         steps = max(1, round(batches / min(program.get("cohort", self._training.size), self._training.size)))
@@ -239,7 +243,7 @@ class Experiments:
         return steps, training.measure(parameters)[0]
 
     def train(self, recipe: Recipe, size: int, change: Change = UNCHANGED) -> tuple[Training, Tensor]:
-        """Simulate a recipe on a new model, and return the training and its parameters (d,)."""
+        """Simulate a recipe on a new model, and return the prepared task and the trained parameters (d,)."""
 
         def build() -> nn.Module:
             self._training.gradient.adopt(self._training.initial()[:])  # the task may return the run's own layers
@@ -257,6 +261,7 @@ class Experiments:
 
 
 def _name_protocol(recipe: Recipe) -> object:
+    """Return the recipe's `secure_aggregation` setting, or its `name` if it is a table."""
     given = recipe.privacy.secure_aggregation
     return given.get("name") if isinstance(given, Mapping) else given
 
@@ -297,6 +302,6 @@ def _play_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
 
 
 def _leads(suspect: Suspect, best: Outcome, other: Suspect, rival: Outcome, unchanged: Outcome) -> bool:
-    """Return whether a change recovers clearly more than that of another suspect."""
+    """Return whether a suspect's best change recovers clearly more skill than another suspect's change."""
     share = 0.6 if suspect.is_general and not other.is_general else _LEAD[suspect.is_general]
     return not rival.beats(unchanged, _LEAST_GAIN / 2) or best.beats(rival, share * (best.skill - unchanged.skill))

@@ -1,4 +1,4 @@
-"""The diagnosis of a run that has ended, from its folder."""
+"""Diagnoses a finished or diverged run from its run folder."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def diagnose_folder(
         evidence.facts = {**facts, "data": data}
     with run_folder.locked(where):
         if not (found := diagnose(evidence, confirm, log)):
-            raise RunError(f"`{where}` can't be diagnosed: its model's {evidence.measure} can't be measured")
+            raise RunError(f"`{where}` can't be diagnosed: its model's {evidence.measure} can't be computed")
         before = facts.get(ENTRY) or {}
         if before.get("measure") == found["measure"]:  # with baselines that only the run has trained
             found["values"] = before.get("values", {}) | found["values"]

@@ -1,6 +1,6 @@
-"""The suspects of a bad result. Each is one change of the recipe or of the task, which an experiment tries.
+"""Suspects: possible causes of a bad result, each with a change of the recipe or task that an experiment tries.
 
-A suspect exists only if the run has the thing that it changes, so no hint advises what the run does already.
+A suspect is listed only if the run has the setting that it changes, so no hint recommends what the run already does.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _USUAL_RATES = {False: (0.99e-4, 3.01), True: (0.99e-5, 0.301)}  # by whether th
 
 @dataclass(frozen=True)
 class Change:
-    """One change of a training.
+    """One change to a training run, which an experiment tries.
 
     Args:
         text: The change as the user would make it.
-        recipe: The changed recipe; None if it stays.
+        recipe: The changed recipe; None if it is unchanged.
         task: A function that changes the task.
         model: A function that changes a new model in place.
-        outputs: A function that takes the model's outputs back to the units of the test data.
+        outputs: A function that converts the model's outputs back to the units of the test data.
     """
 
     text: str
@@ -51,13 +51,13 @@ class Change:
 
 @dataclass(frozen=True)
 class Suspect:
-    """A possible cause.
+    """A possible cause of a bad result, with the changes that would fix it.
 
     Args:
         name: The value of `cause` in `run.json`.
         cause: The cause in words, which follow a colon.
         changes: Changes of increasing size; a larger one is tried unless the last one did harm or was enough.
-        is_general: Whether such a change helps many trainings whose fault is another one, as more steps do.
+        is_general: Whether the change also helps many runs that have a different fault, as more steps do.
     """
 
     name: str
@@ -67,13 +67,13 @@ class Suspect:
 
 
 def list_suspects(recipe: Recipe, training: Training) -> list[Suspect]:
-    """Return all suspects of a training."""
+    """List all possible causes of a bad result that apply to a recipe and its task."""
     found = [*_suspect_progress(recipe), *_suspect_settings(recipe), *_suspect_parts(recipe, training.size)]
     return [*found, *_suspect_privacy(recipe), *_suspect_data(training), *_suspect_model(training)]
 
 
 def set_value(recipe: Recipe, table: str, key: str, value: Any) -> Change:
-    """Return the change of one setting; None stands for its default."""
+    """Return a `Change` that sets one key of a recipe table; None resets the key to its default."""
     shown = f"{float(f'{value:.3g}'):g}" if isinstance(value, float) else str(value).lower()
     text = f"no `{key}` in [{table}]" if value is None else f"{key} = {shown} in [{table}]"
     if table == "privacy":
@@ -83,7 +83,7 @@ def set_value(recipe: Recipe, table: str, key: str, value: Any) -> Change:
 
 
 def _set_table(recipe: Recipe, table: str, part: str | None) -> Change:
-    """Return the change to another part; None removes the table."""
+    """Return a `Change` that replaces a recipe table with the component named `part`; None removes the table."""
     tables = {name: each for name, each in recipe.tables.items() if name != table}
     if part is not None:
         return Change(f'name = "{part}" in [{table}]', replace(recipe, tables=tables | {table: {"name": part}}))
@@ -93,6 +93,7 @@ def _set_table(recipe: Recipe, table: str, part: str | None) -> Change:
 
 
 def _read_defaults(recipe: Recipe, table: str) -> dict[str, Any]:
+    """Return the default settings of the component that a recipe table names."""
     name = recipe.tables[table]["name"]
     if table != "optimizer":
         settings: Mapping[str, Any] = registry.settings(registry.find(table, name, recipe.folder))
@@ -102,7 +103,7 @@ def _read_defaults(recipe: Recipe, table: str) -> dict[str, Any]:
 
 
 def _suspect_progress(recipe: Recipe) -> Iterator[Suspect]:
-    """Yield the learning rate, the length of the training and the batch size."""
+    """Yield suspects for the learning rate, the number of steps or rounds, and the batch size."""
     program, optimizer = recipe.tables["program"], recipe.tables.get("optimizer")
     if optimizer is not None:
         lr = optimizer.get("lr", _read_defaults(recipe, "optimizer").get("lr", 0.0))
@@ -123,16 +124,16 @@ def _suspect_progress(recipe: Recipe) -> Iterator[Suspect]:
         change = set_value(stretched, "program", key, longer)
         if stretched is not recipe:
             change = replace(change, text=f"{change.text}, and a cosine decay that lasts as long")
-        yield Suspect("few_steps", f"the training is too short ({key} = {length})", [change], True)
+        yield Suspect("few_steps", f"the run is too short ({key} = {length})", [change], True)
         if length >= enough // 4:
             shorter = [set_value(recipe, "program", key, max(1, length // 10))]
-            yield Suspect("many_steps", "the model gets worse as the training goes on", shorter, True)
+            yield Suspect("many_steps", "the model gets worse as training continues", shorter, True)
     if isinstance(program.get("batch"), int) and program["batch"] < 8:
         yield Suspect("batch_size", "the batch is too small", [set_value(recipe, "program", "batch", 32)], True)
 
 
 def _suspect_settings(recipe: Recipe) -> Iterator[Suspect]:
-    """Yield each number in the tables of optimizers, algorithm and program that differs from its default."""
+    """Yield a suspect for each non-default numeric setting of the optimizers, the algorithm and the program."""
     for table in ("optimizer", "outer_optimizer", "algorithm", "program"):
         defaults = _read_defaults(recipe, table) if table in recipe.tables else {}
         for key, default in defaults.items():
@@ -154,13 +155,13 @@ def _suspect_settings(recipe: Recipe) -> Iterator[Suspect]:
 
 
 def _suspect_parts(recipe: Recipe, size: int) -> Iterator[Suspect]:
-    """Yield the parts of a recipe that differ from plain synchronous training."""
+    """Yield a suspect for each recipe component that differs from plain synchronous training."""
     for table, plain, name, cause in (
         ("learning_rate", "constant", "schedule", "the learning-rate schedule {} harms the training"),
         ("partition", "iid", "skewed_partition", "the workers' data differ too much (partition {})"),
         ("topology", "complete", "topology", "the topology {} mixes the workers' models too slowly"),
-        ("aggregator", "mean", "aggregator", "the aggregator {} loses too much of the updates"),
-        ("pre_aggregator", None, "aggregator", "the pre-aggregator {} loses too much of the updates"),
+        ("aggregator", "mean", "aggregator", "the aggregator {} discards too much information from the updates"),
+        ("pre_aggregator", None, "aggregator", "the pre-aggregator {} discards too much information from the updates"),
         ("attack", None, "malicious_workers", "the attack {} of malicious workers succeeds"),
         ("availability", None, "absent_clients", "clients are absent too often (availability {})"),
         *((each, None, "compression", "compression by {} loses too much") for each in _CODECS),
@@ -173,11 +174,11 @@ def _suspect_parts(recipe: Recipe, size: int) -> Iterator[Suspect]:
     for table in ("period", "site_period"):
         if (tau := recipe.tables.get(table, {}).get("tau", 1)) > 1:
             shorter = [set_value(recipe, table, "tau", max(1, tau // 20))]
-            yield Suspect("period", f"the workers synchronise too seldom (tau = {tau})", shorter)
+            yield Suspect("period", f"the workers synchronise too rarely (tau = {tau})", shorter)
 
 
 def _suspect_privacy(recipe: Recipe) -> Iterator[Suspect]:
-    """Yield the noise, the clipping and the rounding of protected updates."""
+    """Yield suspects for the noise and clipping of differential privacy, and for secure aggregation's quantisation."""
     privacy = recipe.privacy
     for prefix in ("", "example_"):
         noise, norm = getattr(privacy, f"{prefix}noise_multiplier"), getattr(privacy, f"{prefix}clip_norm")
@@ -196,7 +197,7 @@ def _suspect_privacy(recipe: Recipe) -> Iterator[Suspect]:
 
 
 def find_scale(values: Any) -> tuple[Tensor, Tensor] | None:
-    """Return mean and standard deviation of each column, or of whole images; None if they are of a usual size."""
+    """Return the mean and standard deviation, per column or over whole images; None if the scale is already usual."""
     if not isinstance(values, Tensor) or not values.is_floating_point() or len(values) < 2:
         return None
     deviation, mean = torch.std_mean(values[:10_000], dim=0 if values.dim() == 2 else None)
@@ -206,7 +207,7 @@ def find_scale(values: Any) -> tuple[Tensor, Tensor] | None:
 
 
 def _suspect_data(training: Training) -> Iterator[Suspect]:
-    """Yield the scale of inputs and targets, and the task's weight decay."""
+    """Yield suspects for unscaled inputs, unscaled targets, and the task's weight decay."""
     task = training.task
     if task.l2:
         change = Change("l2 = 0 in the task", task=lambda task: replace(task, l2=0.0))
@@ -229,7 +230,7 @@ def _suspect_data(training: Training) -> Iterator[Suspect]:
 
 
 def _suspect_model(training: Training) -> Iterator[Suspect]:
-    """Yield frozen layers, strong dropout, unusual initial weights, and a softmax before a loss that takes logits."""
+    """Yield suspects for frozen layers, strong dropout, unusual initial weights, and a softmax before a logit loss."""
     task, model = training.task, training.gradient.objective.model
     training.gradient.adopt(training.initial()[:])
     if not (task.pretrained or task.weights or task.base_model):
@@ -262,11 +263,13 @@ def _has_unusual_weights(layer: nn.Module) -> bool:
 
 
 def _reset_weights(model: nn.Module) -> None:
+    """Reinitialise the layers that have unusual weights with PyTorch's defaults."""
     for layer in filter(_has_unusual_weights, model.modules()):
         layer.reset_parameters()  # type: ignore[operator]
 
 
 def _lower_dropout(model: nn.Module) -> None:
+    """Cap the probability of all dropout layers at 0.1."""
     for layer in model.modules():
         if isinstance(layer, nn.modules.dropout._DropoutNd):
             layer.p = min(layer.p, 0.1)

@@ -1,4 +1,4 @@
-"""The measures of a constant guess, with which a trained model is compared."""
+"""Computes the metrics of a constant baseline, with which a trained model is compared."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _RARE = 1e-4  # share of a class that no training sample has
 
 @dataclass(frozen=True)
 class Tested:
-    """Some test samples.
+    """A sample of the test data, on which models and the constant baseline are evaluated.
 
     Args:
         x: (n, ...), inputs as the model takes them.
@@ -41,21 +41,21 @@ class Tested:
 
     @classmethod
     def drawn(cls, training: Training) -> Tested:
-        """Draw samples, as many as can be evaluated at once."""
+        """Draw random test samples, at most as many as fit into one evaluation batch."""
         test, rand = training.task.test, training.rand.fold("diagnosis", "test")
         chosen = torch.randperm(len(test), generator=rand.generator())[: min(_MOST, training.evaluation_batch)]
         return cls(training, *test.take(chosen.sort().values, rand, ("diagnosis",)))
 
     @classmethod
     def trained(cls, training: Training) -> Tested:
-        """Draw training samples instead."""
+        """Draw random training samples, at most as many as fit into one evaluation batch."""
         rand, train = training.rand.fold("diagnosis", "train"), training.train
         chosen = torch.randperm(len(train), generator=rand.generator())[: min(_MOST, training.evaluation_batch)]
         x, y = train.take(chosen.sort().values, rand, ("diagnosis",))
         return cls(training, x, y.cpu())
 
     def first(self) -> Tested:
-        """Return the first sample alone."""
+        """Return a `Tested` that holds only the first sample of the test data."""
         test = self.training.task.test
         return Tested(self.training, *test.take(torch.arange(1), self.training.rand, ("diagnosis",)))
 
@@ -65,15 +65,15 @@ class Tested:
         return output_of(self.training.gradient.objective, self.x, self.y, self.training.device)
 
     def measures(self, parameters: Tensor) -> dict[str, float]:
-        """Return the measures of parameters (d,)."""
+        """Evaluate the model with parameters (d,) on these samples, and return the metrics."""
         return self.training.measure_outputs(self.outputs(parameters), self.y)[0]
 
     @cached_property
     def guess(self) -> dict[str, float]:
-        """The measures of a constant guess: the frequencies of the training data's classes, or their mean target.
+        """The metrics of the constant baseline, which predicts the training data's class frequencies or mean target.
 
-        They are those on all test data, unless these are very many. Of a task with an accuracy that follows its loss,
-        only that is returned.
+        They are computed on all test data, unless there are too many. If the task's accuracy is derived from its loss,
+        only the accuracy is returned.
         """
         if self.training.task.guess is not None:
             return self.training.measure_outputs(self.training.task.guess(self.x), self.y.cpu())[0]
@@ -94,7 +94,7 @@ class Tested:
         return self.training.measure_outputs(one._constant(outputs, y.cpu()), y.cpu())[0]
 
     def _guess_accuracy(self, metric: Accuracy) -> float:
-        """Return the accuracy of the training data's most frequent class; of two classes, for each column of labels."""
+        """Return the test accuracy of predicting the most frequent training class, per column for multi-label tasks."""
         task, known, count = self.training.task, list[Tensor](), 0
         train = task.train
         if not train.in_memory:
@@ -112,7 +112,7 @@ class Tested:
         return float((torch.cat(tested) == torch.cat(known).mode(dim=0).values).double().mean())
 
     def _list_labels(self, metric: Accuracy, data: Data) -> Iterator[Tensor]:
-        """Yield the classes that count, as (k, 1); those of a multi-label task as (n, labels)."""
+        """Yield, batch by batch, the labels that the accuracy counts: (k, 1), or (n, labels) for a multi-label task."""
         objective, device = self.training.gradient.objective, self.training.device
         like = None if metric.loss is None else output_of(objective, self.x, self.y, device)
         for x, y in data.batches(self.training.evaluation_batch):
@@ -126,7 +126,9 @@ class Tested:
             yield labels.reshape(-1, y.shape[1] if has_columns else 1)
 
     def _constant(self, outputs: Tensor, y: Tensor) -> Tensor:
-        """Return constant outputs for targets y (n, ...), in the shape of a model's outputs for some others."""
+        """Return the constant baseline's outputs for targets y (n, ...), shaped like the example `outputs` of a
+        model.
+        """
         shape, train = (len(y), *outputs.shape[1:]), self.training.task.train
         targets = train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.trained(self.training).y
         function, _ = unwrap_loss(self.training.task.loss) or (None, None)

@@ -1,6 +1,6 @@
-"""Where the programs of runs run: a file here for each engine, with a class of its name.
+"""The engines that execute runs: one file per engine, with a class of the same name.
 
-The name stands as `engine` in `run.json`, so that a stopped run is resumed where it ran.
+The name is stored as `engine` in `run.json`, so that a stopped run is resumed on the same engine.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from quorate.training.prepared import PreparedTask
 
 
 class Prepared(NamedTuple):
-    """What is known of a run before it has a folder.
+    """The recipe, loaded task and metadata of a run before its folder is created.
 
     Args:
-        recipe: with all decisions.
+        recipe: the recipe with all open settings resolved.
         facts: entries of `run.json`.
     """
 
@@ -38,13 +38,13 @@ class Prepared(NamedTuple):
 
 
 class Engine:
-    """Where programs run.
+    """The base class of engines, which execute a run's program.
 
-    `simulated`: on a virtual clock, on one machine.
-    `shows_progress`: the process that starts a run knows its progress; otherwise, one that it starts draws it.
-    `holds_folder`: the process that carries out a run holds its folder; otherwise, one that it starts does.
-    `one_process`: it runs all ranks, so that one process writes each checkpoint; otherwise, each rank does.
-    `on_gpus`: its workers can compute on GPUs.
+    `simulated`: whether it runs on one machine with a virtual clock.
+    `shows_progress`: whether the launching process knows the progress; otherwise a child process displays it.
+    `holds_folder`: whether the executing process locks the run folder; otherwise a child process does.
+    `one_process`: whether one process runs all ranks and writes each checkpoint; otherwise each rank writes its own.
+    `on_gpus`: whether its workers can compute on GPUs.
     """
 
     simulated: ClassVar[bool] = False
@@ -57,7 +57,7 @@ class Engine:
 
     @property
     def name(self) -> str:
-        """The name of its file."""
+        """The engine's name, which is the name of its file."""
         return type(self).__module__.rpartition(".")[2]
 
     def take_part(
@@ -66,7 +66,7 @@ class Engine:
         """Take part in a run as one of several processes that a launcher has started; None if there is no launcher.
 
         Args:
-            create: returns the run's folder; only the first process calls it.
+            create: function that creates and returns the run folder; only the first process calls it.
             data: this machine's folder of data sets; None: the one that the run began with.
 
         Returns:
@@ -77,7 +77,7 @@ class Engine:
     def elsewhere(
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any] | None:
-        """Have other machines load the task and carry out the run; None if it is carried out here.
+        """Let other machines load the task and execute the run; return None if this engine runs it locally.
 
         Args:
             out: the run's folder on this machine; None for a new one.
@@ -89,13 +89,13 @@ class Engine:
         return None
 
     def with_options(self, **given: Any) -> Engine:
-        """Return this engine with options of the command line, of which None stands for the default.
+        """Return this engine with command-line options applied; None means an option's default.
 
         Raises:
             RecipeError: if it has no such option.
         """
         if chosen := [name for name, value in given.items() if value is not None]:
-            raise RecipeError(f"--{chosen[0]} is for elastic runs", "--workers 4 --elastic")
+            raise RecipeError(f"--{chosen[0]} applies only to elastic runs", "--workers 4 --elastic")
         return self
 
     def configure(
@@ -111,7 +111,7 @@ class Engine:
         """
         if device not in (None, "cpu", "cuda", "auto"):
             raise RecipeError(
-                f"each real worker takes a GPU of its own, so --device takes cpu, cuda or auto; got `{device}`",
+                f"each real worker uses its own GPU, so --device must be cpu, cuda or auto; got `{device}`",
                 "--device cuda; the variable CUDA_VISIBLE_DEVICES selects among the GPUs",
             )
         kind = workloads.of(recipe, recipe.workers)
@@ -127,10 +127,10 @@ class Engine:
         return recipe, {"device": recipe.processes.device, "threads": recipe.processes.threads}
 
     def inform(self, where: Path) -> None:
-        """Inform whoever still waits for a finished run."""
+        """Notify participants that are still waiting that the run has finished."""
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
-        """Load the task, and decide what the recipe leaves open, before there is a folder.
+        """Load and check the task, and resolve the recipe's open settings, before the run folder is created.
 
         Raises:
             QuorateError: if the recipe can't be run here.
@@ -175,7 +175,7 @@ class Engine:
         return training
 
     def first_members(self, recipe: Recipe, size: int) -> int | None:
-        """Return the number of ranks that train at first, if it may change later."""
+        """Return the initial number of training ranks if membership can change during the run; otherwise None."""
         return None
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
@@ -183,15 +183,15 @@ class Engine:
         return {}
 
     def resize(self, where: Path, size: int, log: Log) -> None:
-        """Make a stopped run one of another number of ranks.
+        """Adapt a stopped run's folder so that it resumes with `size` ranks.
 
         Raises:
-            RunError: if it can't continue with so many.
+            RunError: if the run can't continue with `size` ranks.
         """
         from quorate.runs.resizing import resize
 
         for lost in resize(where, size, self.one_process):
-            log(f"with {size} workers, this is lost: {lost}")
+            log(f"changing to {size} workers discards: {lost}")
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         """Train from the last checkpoint, or from the start if there is none, and return the run's result."""
@@ -199,7 +199,7 @@ class Engine:
 
 
 def of(name: str) -> Engine:
-    """Return an engine by its name.
+    """Create the engine that has a given name.
 
     Raises:
         RunError: if there is none.

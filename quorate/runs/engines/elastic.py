@@ -26,10 +26,10 @@ _NO_EARLY_STOPPING = (
 
 
 class Elastic(Engine):
-    """Starts the first workers, and tolerates the failure of some.
+    """The engine that starts the initial workers, and tolerates the failure of some.
 
     Args:
-        options: of a new run; a resumed one has those of its folder.
+        options: the options of a new run; a resumed run uses those stored in its folder.
     """
 
     on_gpus: ClassVar[bool] = False
@@ -38,7 +38,7 @@ class Elastic(Engine):
         self.options = options or Options()
 
     def with_options(self, **given: Any) -> Elastic:
-        """Return the engine with a quorum, an address, and the replacement of workers that fail."""
+        """Return the engine with the given options: quorum, listening address, and respawning of failed workers."""
         chosen = {name: value for name, value in given.items() if value is not None}
         return Elastic(replace(self.options, **chosen))
 
@@ -64,7 +64,7 @@ class Elastic(Engine):
         return found | {"host": options.host, "respawn": options.respawn, **chosen_codec(recipe, size, training, log)}
 
     def resize(self, where: Path, size: int, log: Log) -> None:
-        """Change the number of first workers, and with it the quorum."""
+        """Change the initial number of workers, and with it the quorum."""
         run_folder.update(where, {"workers": size, "minimum": quorum_of(size, None)})
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:

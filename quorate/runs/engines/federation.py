@@ -1,4 +1,4 @@
-"""A federation over gRPC: its server, which holds the run's folder, and possibly its clients as processes beside it."""
+"""The engine for a federation over gRPC: a server that holds the run folder, optionally with local client processes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Federation(Engine):
     def configure(
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log
     ) -> tuple[Recipe, dict[str, Any]]:
-        """Choose the device that the clients on this machine share; as at any site, it is no part of their recipe."""
+        """Choose the device that the local clients share; as at a real site, it is not stored in their recipe."""
         chosen = choose_shared_device(recipe, device, log)
         require_tolerance(recipe, chosen, threads or 1)
         return with_settings(recipe, "processes", device="cpu"), {"device": chosen, "threads": threads or 1}
@@ -67,7 +67,7 @@ class Federation(Engine):
         return local.resume_server(run.where, run.progress)
 
     def inform(self, where: Path) -> None:
-        """Inform clients that a run is finished, while they connect."""
+        """Tell clients that are still trying to connect that the run has finished."""
         if "identity" not in run_folder.read(where):
             return
         _require_installed()
@@ -76,11 +76,12 @@ class Federation(Engine):
         try:
             ended.inform_clients(where)
         except QuorateError as error:
-            log_to_stderr(Problem(f"no client can be informed that the run is finished: {error.problem}"))
+            log_to_stderr(Problem(f"can't notify the clients that the run has finished: {error.problem}"))
         except KeyboardInterrupt:  # no failure: the run is finished
-            log_to_stderr("no further client is informed; the same command does it again")
+            log_to_stderr("stopped notifying clients; run the same command again to continue")
 
 
 def _require_installed() -> None:
+    """Raise an error unless gRPC and cryptography are installed, and silence gRPC's logging."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # it would log every rejected connection
     extras.require("federations over a network", "grpc", "cryptography")

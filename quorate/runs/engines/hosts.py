@@ -1,4 +1,4 @@
-"""One rank on each of several machines, which this one starts by ssh; see `quorate.engines.hosts`."""
+"""The engine that starts one rank on each of several machines over ssh; see `quorate.engines.hosts`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Hosts(Engine):
     """Starts a run on other machines, and copies its folder from the first one.
 
     Args:
-        names: of the machines, as ssh knows them; `localhost` is this one.
+        names: ssh host names of the machines; `localhost` is this machine.
     """
 
     def __init__(self, names: Sequence[str] = ()) -> None:
@@ -44,7 +44,7 @@ class Hosts(Engine):
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any]:
         if not self.names:
-            raise RecipeError("the engine `hosts` needs machines", "--hosts office1,office2")
+            raise RecipeError("the engine `hosts` needs a list of machines", "--hosts office1,office2")
         folder = run_folder.reserved(out, recipe.name)
         stem = re.sub(r"[^\w.-]+", "_", folder.resolve().name, flags=re.ASCII).lstrip(".-")[:80]
         note = HostsNote(f"{stem or 'run'}-{token_hex(4)}", self.names)
@@ -57,17 +57,17 @@ class Hosts(Engine):
                 return _finish(hosts, folder, log)
 
     def resume(self, folder: Path, data: Path | None, progress: Progress | None, log: Log) -> dict[str, Any]:
-        """Resume a run that the machines keep, or copy it if they have finished it.
+        """Resume a run that is stored on the remote machines, or copy it here if it has finished.
 
         Args:
-            folder: the run's on this machine; or a new one with the name under which the machines keep the run.
+            folder: the run's local folder, or a new folder with the name under which the machines store the run.
 
         Raises:
             RunError: if they have no such run, or it is still running.
         """
         before = hosts_note.read_note(folder)
         if before is None and (folder / "run.json").exists():
-            raise RunError(f"`{folder}` is no run that --hosts has started", "leave out --hosts")
+            raise RunError(f"`{folder}` was not started with --hosts", "leave out --hosts")
         note = HostsNote(folder.name if before is None else before.name, self.names)
         with handle_signals(), cluster.connected(self.names, log) as hosts:
             kept = [host.open_run(note.name if NAME.fullmatch(note.name) else "_") for host in hosts]
@@ -83,16 +83,17 @@ class Hosts(Engine):
 
 
 def _require_stopped(note: HostsNote, kept: Sequence[Mapping[str, Any]]) -> None:
-    """Refuse to resume a run that no machine keeps, or whose workers still run."""
+    """Refuse to resume a run that is stored on none of the machines, or whose workers are still running."""
     if running := sorted({worker for each in kept for worker in each["running"]}):
         raise RunError(
             f"the run `{note.name}` is still running: {', '.join(running)}",
-            "wait for its end, or `kill` these processes, which then write a checkpoint; then type this command again",
+            "wait until it ends, or `kill` these processes, which then write a checkpoint; then type this command"
+            " again",
         )
     names = sorted({name for each in kept for name in each["runs"]})
     if note.name not in names:
         raise RunError(
-            f"{', '.join(note.hosts)} keep no run `{note.name}`; they keep {', '.join(names) or 'none'}",
+            f"no run `{note.name}` is stored on {', '.join(note.hosts)}; stored runs: {', '.join(names) or 'none'}",
             f"quorate resume NAME --hosts {','.join(note.hosts)}" if names else "begin it again, in another folder",
         )
 
@@ -106,8 +107,9 @@ def _train(
     progress: Progress | None,
     log: Log,
 ) -> None:
+    """Run one worker on each host until the run ends; ignore errors that occur after the result was recorded."""
     where = ", ".join(f"{host.name} ({host.facts['address']})" for host in hosts)
-    log(f"one worker on each of {where}")
+    log(f"starting one worker on each of {where}")
     log(f"if this machine is lost, continue from any other: quorate resume {note.name} --hosts {','.join(note.hosts)}")
     asked = {**asked, "data": None if data is None else str(data.resolve())}
     try:
@@ -120,7 +122,7 @@ def _train(
 
 
 def _finish(hosts: Sequence[cluster.Host], folder: Path, log: Log) -> dict[str, Any]:
-    """Remove a run from the machines now that its result is here, and return that."""
+    """Delete a finished run from the remote machines once its result is copied here, and return the result."""
     result = run_folder.recorded_result(folder) | {"run": str(folder)}
     run_folder.update(folder, {"result": result})
     for host in hosts:
@@ -128,14 +130,14 @@ def _finish(hosts: Sequence[cluster.Host], folder: Path, log: Log) -> dict[str, 
             for path in host.remove_run([each.name for each in folder.glob("*.safetensors")]):
                 log(f"`{host.name}` keeps its part of the model: {path}")
         except RunError as error:
-            log(f"{error.problem}; there, `{_removal(host)}` removes what is left of the run")
+            log(f"{error.problem}; run `{_removal(host)}` on that machine to remove the rest of the run")
     (folder / run_folder.HOSTS_NOTE).unlink()
     return result
 
 
 @contextmanager
 def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iterator[None]:
-    """Hold the run's folder, which says where the run is kept; if it does not finish, copy its checkpoints."""
+    """Lock the local run folder and note in it which hosts store the run; on failure, fetch the checkpoints."""
     with run_folder.locked(folder), track_run(folder):
         note.write(folder)
         try:
@@ -153,13 +155,16 @@ def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iter
             if is_here and not any((folder / "checkpoints").glob("step-*")):  # the machines keep nothing either
                 (folder / run_folder.HOSTS_NOTE).unlink()
             else:
-                error.add_note(f"`quorate resume {typed(folder)} --hosts {','.join(note.hosts)}` continues it there")
-                error.add_note(f"on each machine, `{_removal(hosts[0])}` removes what it keeps of the run")
+                error.add_note(
+                    f"`quorate resume {typed(folder)} --hosts {','.join(note.hosts)}` continues the run on these"
+                    " machines"
+                )
+                error.add_note(f"on each machine, `{_removal(hosts[0])}` removes its files of the run")
             raise
 
 
 def _fetch_checkpoints(hosts: Sequence[cluster.Host], folder: Path, note: HostsNote) -> None:
-    """Copy the files of all ranks, so that the run can continue here; parties with columns of their own keep theirs."""
+    """Copy all ranks' checkpoints here so that the run can resume locally, unless parties hold their own columns."""
     if not run_folder.recipe_of(folder).plan(len(hosts)).by_columns:
         for host in hosts[1:]:
             host.fetch(folder, "checkpoints/*")

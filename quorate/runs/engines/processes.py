@@ -25,7 +25,7 @@ class Processes(Engine):
 
     shows_progress: ClassVar[bool] = False
     own_folder: Path | None = None
-    """Under a launcher, the run's folder on this machine; None: at the same path as on the first one."""
+    """Under a launcher, the run folder on this machine; None: the same path as on the first machine."""
 
     def take_part(
         self, create: Callable[[], Path], recipe: Recipe, data: Path | None, progress: Progress | None
@@ -46,11 +46,13 @@ class Processes(Engine):
         return configured
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
-        """Load the task; of a launcher's processes, each may have the data of its own rank only."""
+        """Load the task; under a launcher, each process may have only the data of its own rank."""
         return recipe.training(size, data, divided=True) if under_torchrun() else super().load(recipe, size, data)
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
-        """Check that the codec can be chosen, which the ranks do when they have measured their links."""
+        """Check that an `adaptive` codec is usable, and return no entries: the ranks choose after measuring their
+        links.
+        """
         if recipe.chooses_codec:
             from quorate.runs import codec_selection
 

@@ -1,4 +1,4 @@
-"""All ranks in one process, on a virtual clock: on the simulator that fits the recipe."""
+"""The engine that runs all ranks in one process on a virtual clock, with the simulator that suits the recipe."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Simulator(Engine):
         return recipe, {"device": choose_shared_device(recipe, device, log), "threads": recipe.simulator.threads}
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
-        """Load the task; if the program restarts when members change, each has access to all data."""
+        """Load the task; if the program restarts on membership changes, every worker gets access to all data."""
         torch.set_num_threads(recipe.simulator.threads)
         if restarts(recipe, schedule_of(recipe, size)):
             from quorate.runs.elastic_worker import training_of
@@ -120,17 +120,17 @@ def play(
     batching: Batching | None = None,
     **callbacks: Any,
 ) -> Sequence[Any]:
-    """Run a recipe's program on simulated ranks, as a run does, and return what each has returned.
+    """Run a recipe's program on simulated ranks, as a run does, and return each rank's return value.
 
     Args:
-        training: of the recipe.
-        program: in place of the recipe's.
-        exchange: in place of the recipe's.
-        settings: of the program, in place of the recipe's.
-        cluster: in place of the recipe's, with the same faults.
-        recorder: of all ranks; None: nothing is recorded.
+        training: the recipe's prepared task.
+        program: a program to run instead of the recipe's.
+        exchange: an exchange to use instead of the recipe's.
+        settings: program settings that override the recipe's.
+        cluster: a cluster to use instead of the recipe's; the faults stay the same.
+        recorder: the recorder for all ranks; None: nothing is recorded.
         batching: how gradients are computed; None: as a run does.
-        callbacks: of the exchange.
+        callbacks: callbacks that are passed to the exchange.
     """
     schedule, batching = schedule_of(recipe, size), batching or Batching(exact=recipe.is_exact(size))
     trace, changing = trace or Trace(size), restarts(recipe, schedule)
@@ -159,7 +159,7 @@ def play(
 
 
 def with_mixed_data(recipe: Recipe, size: int, training: PreparedTask) -> Mapping[str, float]:
-    """Return the measures of the same run with data that are equally mixed among the workers; {} if it diverges."""
+    """Repeat the run with the data partitioned IID among the workers, and return its metrics; {} if it diverges."""
     if not isinstance(training, Training):
         return {}
     mixed = recipe.poisoned(Training(training.task, iid, training.size, training.rand, training.device), size)
@@ -172,7 +172,7 @@ def with_mixed_data(recipe: Recipe, size: int, training: PreparedTask) -> Mappin
 
 
 def members_of(recipe: Recipe, size: int, training: PreparedTask) -> PreparedTask:
-    """Return the training of a simulation's members, of a task that is loaded: each has all data if they change."""
+    """Return the prepared task for a simulation, converted to an elastic one if membership changes restart it."""
     if not restarts(recipe, schedule_of(recipe, size)):
         return training
     from quorate.runs.elastic_worker import with_all_data
@@ -181,7 +181,7 @@ def members_of(recipe: Recipe, size: int, training: PreparedTask) -> PreparedTas
 
 
 def schedule_of(recipe: Recipe, size: int) -> FaultSchedule:
-    """Return the faults of a simulation.
+    """Return the schedule of faults that a simulation of the recipe applies.
 
     Raises:
         RecipeError: if the events contradict one another, or the program can't continue after them.
@@ -194,12 +194,12 @@ def schedule_of(recipe: Recipe, size: int) -> FaultSchedule:
 
 
 def restarts(recipe: Recipe, schedule: FaultSchedule) -> bool:
-    """Return whether the program restarts when members change, as it does not tolerate that itself."""
+    """Return whether members change during the run and the program must restart because it is not fault-tolerant."""
     return schedule.changes_members and not recipe.plan(schedule.size).fault_tolerant
 
 
 def chosen_codec(recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
-    """Choose the codec of a recipe with `adaptive`, for the machines of its cluster; {} if there is none."""
+    """Choose and log the `adaptive` codec for the recipe's cluster; return its `run.json` entry, or {} without one."""
     if not recipe.chooses_codec:
         return {}
     from quorate.runs import codec_selection
@@ -210,6 +210,6 @@ def chosen_codec(recipe: Recipe, size: int, training: PreparedTask, log: Log) ->
 
 
 def note_batching(where: Path, reasons: Mapping[str, None]) -> None:
-    """Note in a run's folder why its gradients were computed one by one after all."""
+    """Record in `run.json` why the gradients were computed one by one instead of vectorised."""
     if reasons:
         run_folder.update(where, {"one_by_one_because": list(reasons)})

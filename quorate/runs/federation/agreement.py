@@ -1,7 +1,7 @@
-"""What a federation's server and its clients must agree on: the settings that both compute with, and the task's code.
+"""Fingerprints of everything a federation's server and clients must agree on: shared settings and the task's code.
 
-Version 0.1 compares hashes of whole tables. They are still sent, for peers of that version. Later versions send a
-number for each setting besides, among the facts about the client, where version 0.1 ignores it.
+Version 0.1 compares hashes of whole tables. These are still sent, for peers of that version. Later versions also send a
+numeric hash of each setting among the client's facts, where version 0.1 ignores it.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ _OF_SERVER = {
 }
 """Keys of [program] that the server alone uses."""
 WAITING = frozenset({"deadline", "gathering", "patience"})
-"""Those that may differ when a run is resumed."""
+"""The server's timeout keys of [program], which may differ when a run is resumed."""
 NOT_COMPARED: tuple[dict[str, float], Compare] = {}, lambda others: ()
-"""What `comparison_of` returns for data that are not compared."""
+"""The return value of `comparison_of` for data that are not compared."""
 _MOST = 60  # fingerprints; a client reports at most 64 facts
 _ROOM = 56  # fingerprints and limits
 
@@ -67,9 +67,9 @@ def configuration(recipe: Recipe) -> dict[str, str]:
 
 
 def fingerprints(recipe: Recipe) -> dict[str, float]:
-    """Return a number for each setting that clients compute with, and for each file of the task's code.
+    """Return a numeric hash of each setting that affects the clients' computation, and of each file of the task's code.
 
-    The task must have been loaded. A recipe of very many settings has a number for each table.
+    The task must have been loaded. A recipe with very many settings gets one hash per table instead.
     """
     tables = _compared(recipe)
     if recipe.plan(recipe.workers).federated:
@@ -97,7 +97,7 @@ def fingerprints_and_limits(recipe: Recipe) -> dict[str, float]:
 
 
 def _limits(recipe: Recipe) -> dict[str, float]:
-    """Return the settings that a client may choose more strictly than the server; what is not limited, too."""
+    """Return the values of the settings that a client may choose more strictly than the server, unlimited ones too."""
     privacy, program = recipe.privacy, recipe.program.keywords
     if not recipe.plan(recipe.workers).federated:
         return {}
@@ -110,7 +110,7 @@ def _limits(recipe: Recipe) -> dict[str, float]:
 
 
 def _compared(recipe: Recipe) -> dict[str, Any]:
-    """Return a recipe's tables without what may differ."""
+    """Return the recipe's tables without the entries that may differ between server and clients."""
     tables = {key: table for key, table in recipe.tables.items() if key not in _IGNORED}
     task = {key: value for key, value in tables["task"].items() if key not in _OWN}
     if task["name"] == "images":
@@ -130,21 +130,21 @@ def _compared(recipe: Recipe) -> dict[str, Any]:
 
 
 def require_common_scale(task: Task, recipe: Recipe) -> None:
-    """Refuse deep images whose scale follows from one site's data: it would differ between sites, and must not be sent.
+    """Reject high-bit-depth images whose pixel range is inferred from one site's data instead of set in the recipe.
 
     Raises:
         RecipeError: with the setting to write.
     """
     if "pixel_range" in task.settled and "pixel_range" not in recipe.tables["task"]:
         raise RecipeError(
-            "the images have more than 8 bits, and all sites of a federation must scale them alike",
+            "the images have more than 8 bits, and all sites of a federation must scale them in the same way",
             "name the values of black and white in [task] of everybody's recipe, such as pixel_range = [0, 4095] for 12"
             " bits; `quorate check` shows the range of this site's images",
         )
 
 
 def columns_of(task: Task) -> dict[str, float]:
-    """Return a number for the names of the columns in a task's data frames, and one for its classes, if it has any."""
+    """Return numeric hashes of the task's column names and of its class names, if it has any."""
     names = task.train.columns or task.test.columns
     found = {COLUMNS: _number([name.strip().lower() for name in names])} if names else {}
     features = task.settled.get("features")
@@ -154,7 +154,7 @@ def columns_of(task: Task) -> dict[str, float]:
 
 
 def base_model_of(base: BaseIdentity | None, *, of_server: bool = False) -> dict[str, float]:
-    """Return a number for each digest of a base model; a server adds the revision that clients need."""
+    """Return a numeric hash of each digest of a base model; a server adds the revision that clients need."""
     base = base or BaseIdentity()
     digests = {BASE_WEIGHTS: base.weights, BASE_PREPROCESSOR: base.preprocessor, FROZEN: base.frozen}
     found = {name: _number(digest) for name, digest in digests.items() if digest}
@@ -162,12 +162,12 @@ def base_model_of(base: BaseIdentity | None, *, of_server: bool = False) -> dict
 
 
 def description_of(task: Task, recipe: Recipe) -> Description | None:
-    """Describe a server's test data, for clients to compare theirs; None if the recipe says that they don't."""
+    """Summarise the server's test data, so that clients can compare their data with it; None if this is disabled."""
     return describe(task.test) if recipe.federation.compare_data and not task.test.of_parties else None
 
 
 def comparison_of(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict[str, float], Compare]:
-    """Return how a client compares its data with others, and the fact by which the server knows that it can.
+    """Return the fact that tells the server this client compares data, and the function that does the comparison.
 
     Args:
         rows: (n,), positions of the client's training samples.
@@ -180,7 +180,9 @@ def comparison_of(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict[str, f
 
 
 def protection_of(clients: Client) -> dict[str, float]:
-    """Return how running statistics are protected; {} if they are not, or there are none."""
+    """Return the handshake fact on how running statistics are protected; {} if there are none or they are
+    unprotected.
+    """
     protects = clients.protected is not None and clients.protected.has_buffers
     return {PROTECTED_BUFFERS: float(MultiplePrecision.words)} if protects else {}
 

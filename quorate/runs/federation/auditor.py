@@ -1,4 +1,4 @@
-"""An auditor of a federated recipe: its copies of the clients' data, connected to the server."""
+"""Runs an auditor of a federated recipe: it holds copies of the clients' data and connects to the server."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ _EXAMPLE = 'for each client: [[client]], with number = 0, key = "its public key"
 
 
 class AuditedClient(BaseModel):
-    """What an auditor has received from one of its clients.
+    """One entry of an auditor's client list: a client's number, public key and copy of its data.
 
     Args:
         number: The client's number in the federation.
-        key: Its public key, as `quorate federation key` prints it.
+        key: The client's public key, as `quorate federation key` prints it.
         data: The folder with the copy of its data; None for a task that needs none.
         part: For trials, the part I/N of the data that the client trains on.
     """
@@ -73,7 +73,7 @@ def read_clients(path: Path) -> list[AuditedClient]:
     except tomllib.TOMLDecodeError as error:
         raise DataError(f"`{path}` is not valid TOML: {error}") from error
     if whole.keys() != {"client"} or not isinstance(whole["client"], list):
-        raise DataError(f"`{path}` must hold tables [[client]], and nothing else", f"write {_EXAMPLE}")
+        raise DataError(f"`{path}` must contain only [[client]] tables", f"write {_EXAMPLE}")
     clients = []
     for place, table in enumerate(whole["client"], 1):
         try:
@@ -85,7 +85,7 @@ def read_clients(path: Path) -> list[AuditedClient]:
         parse_part(client.part)
         folder = None if client.data is None else path.parent / client.data
         if folder is not None and not folder.is_dir():
-            raise DataError(f"`{path}`: the data of client {client.number}, `{folder}`, are no folder")
+            raise DataError(f"`{path}`: the data path of client {client.number}, `{folder}`, is not a folder")
         clients.append(client.model_copy(update={"data": folder}))
     return clients
 
@@ -106,7 +106,7 @@ async def run_auditor(
         home: The folder with the auditor's private key.
         clients: The clients that the recipe assigns to this auditor.
         give_up: The seconds without contact with the server after which to stop; None: never.
-        log: Is called with each event, as a line of text; only this log says why an upload is not confirmed.
+        log: A callback that receives each event as a line of text; only this log says why an upload is not confirmed.
 
     Raises:
         QuorateError: if the recipe does not fit the auditor or its clients, or the server rejects the auditor.
@@ -118,12 +118,16 @@ async def run_auditor(
 
     @lru_cache(maxsize=1)
     def load_with(settled: str) -> AuditorRuntime:
+        """Load the runtime with the task settings that the server sent as JSON; reject settings that it may not
+        change.
+        """
         whole = recipe.with_task(json.loads(settled))
         if others := sorted(json.loads(settled).keys() - settled_of(whole).keys()):  # such as other files, or code
             raise Forbidden(f"the server has changed `{others[0][:40]}` of [task]")
         return _load_runtime(whole, key, clients, log)
 
     def load(settled: Mapping[str, Any]) -> AuditorRuntime:
+        """Return the auditor's runtime for the task settings that the server has agreed with the clients."""
         return load_with("{}" if is_settled(recipe) else json.dumps(settled))
 
     if is_settled(recipe):
@@ -132,10 +136,10 @@ async def run_auditor(
 
 
 def _require_named(recipe: Recipe, name: str, key: Unsealer, home: Path, clients: Sequence[AuditedClient]) -> None:
-    """Refuse a recipe that names another key for an auditor, or other clients than it has."""
+    """Reject a recipe that does not list this auditor with its public key and exactly its clients."""
     if not has_auditors(recipe):
         raise RecipeError(
-            "the recipe has no audits of masked updates",
+            "the recipe does not enable audits of masked updates",
             "`audits = 1` in [program], and `secure_aggregation` and `auditors` in [privacy]",
         )
     own = {client: each for client, each in enumerate(list_auditors(recipe)) if each.name.casefold() == name.casefold()}
@@ -144,17 +148,18 @@ def _require_named(recipe: Recipe, name: str, key: Unsealer, home: Path, clients
         raise RecipeError(f"`auditors` in [privacy] does not name `{name}`", f"add {entry}, with its `clients`")
     if any(each.key != key.public.hex() for each in own.values()):
         raise RecipeError(
-            f"`auditors` in [privacy] has another key for `{name}` than that in {typed(home)}",
+            f"the key of `{name}` in `auditors` in [privacy] differs from the key in {typed(home)}",
             f"name the right folder with --home, or write {entry} in everybody's recipe",
         )
     if (listed := sorted(each.number for each in clients)) != list(own):
         raise RecipeError(
-            f"the recipe assigns the clients {list(own)} to `{name}`, but its list has {listed}", f"write {_EXAMPLE}"
+            f"the recipe assigns the clients {list(own)} to `{name}`, but the auditor's client list has {listed}",
+            f"write {_EXAMPLE}",
         )
 
 
 def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient], log: Log) -> AuditorRuntime:
-    """Load the task with the data of each client."""
+    """Load the task with each audited client's data, and build the runtime that checks their uploads."""
     trainings: dict[tuple[Path | None, int | None], Training] = {}
     auditors = {}
     for client in clients:
@@ -167,6 +172,7 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
         auditors[client.number] = UploadAuditor(function, training.shards[part], bytes.fromhex(client.key), key)
 
     def confirm(reply: Reply, request: Request, transcript: bytes) -> bool:
+        """Recompute a client's upload, log the verdict, and return whether the upload is genuine."""
         forgery = auditors[reply.client].find_forgery(reply, request, transcript)
         subject = f"round {reply.round + 1}, client {reply.client}"
         log(f"{subject}: confirmed" if forgery is None else Problem(f"{subject}: not confirmed: {forgery}"))

@@ -1,4 +1,4 @@
-"""The keys by which clients and their auditors know each other; they exchange them without the server."""
+"""The keys with which clients and their auditors authenticate each other; they are exchanged without the server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def has_auditors(recipe: Recipe) -> bool:
-    """Return whether auditors recompute the replies of a recipe's clients, in place of the server."""
+    """Return whether auditors, rather than the server, recompute the replies of the recipe's clients."""
     return bool(recipe.privacy.secure_aggregation and recipe.program.keywords.get("audits"))
 
 
@@ -26,7 +26,7 @@ def list_auditors(recipe: Recipe) -> list[AuditorSettings]:
     """Return the auditor of each client of a recipe that `has_auditors`.
 
     Raises:
-        RecipeError: if it names none.
+        RecipeError: if the recipe lists no auditors.
     """
     if not recipe.privacy.auditors:
         raise RecipeError(
@@ -39,10 +39,10 @@ def list_auditors(recipe: Recipe) -> list[AuditorSettings]:
 
 
 def address_openings(clients: Client, recipe: Recipe, number: int) -> Client:
-    """Return a client's function whose openings are encrypted to the auditor that the client's own recipe names.
+    """Return the client function, set up to encrypt its audit openings to the auditor named in its own recipe.
 
     Args:
-        recipe: The recipe with the settings that the server has settled.
+        recipe: The recipe, including the task settings that the server has agreed with the clients.
         number: The client's number.
     """
     if clients.openings is None:

@@ -1,4 +1,4 @@
-"""A client of a federated recipe: its task and its data, connected to the server."""
+"""Runs a client of a federated recipe: loads its task and data, and connects to the server."""
 
 from __future__ import annotations
 
@@ -72,11 +72,11 @@ if TYPE_CHECKING:
 
 Sends = Callable[[ReplyHeader], None]
 COUNTS = "counts"
-"""Kind of the replies by which sites count rows before a training, for `Sends`."""
+"""The kind under which `Sends` callbacks see the replies in which sites count their rows before training."""
 
 
 def parse_part(text: str | None) -> tuple[int, int] | None:
-    """Read I/N, part I of N, counted from 0.
+    """Parse the text "I/N" as part I of N, counted from 0.
 
     Raises:
         RecipeError: if it has another form.
@@ -104,8 +104,8 @@ def join(
     """Run a client until the federation's run is finished; see `run_client`.
 
     Args:
-        bundle: the client's.
-        home: the folder for the client's state; None: one beside the bundle.
+        bundle: path of the client's certificate bundle.
+        home: the folder for the client's state; None: a folder next to the bundle.
         give_up: seconds without contact with the server after which to stop; None: never.
     """
     identity = ClientIdentity.load(bundle)
@@ -117,7 +117,7 @@ def join(
 
 @contextmanager
 def _alone(home: Path) -> Iterator[None]:
-    """Hold a client's folder, whose state two processes would overwrite.
+    """Lock a client's home folder, so that two processes can't overwrite each other's state.
 
     Raises:
         RunError: if another client uses it.
@@ -151,20 +151,20 @@ async def run_client(
     """Run a client until the federation's run is finished.
 
     Args:
-        identity: the client's.
+        identity: the client's certificate, key and server address.
         home: a folder for the client's state, which survives a crash; no other client may use it.
         data: the folder of data sets.
         part: (i, n): train only on shard i of n by the recipe's partition; None: on all data.
         give_up: seconds without contact with the server after which to stop; None: never.
-        log: is called with each event, as a line of text.
-        saves_model: keep the trained model in `home`, too.
-        sends: is called with each reply before it is sent; see `COUNTS`.
-        gate: decides what leaves the client.
+        log: callback that receives each event as a line of text.
+        saves_model: whether to also save the trained model in `home`.
+        sends: callback that receives each reply before it is sent; see `COUNTS`.
+        gate: the filter that decides what may leave the client.
         device: where this client's model computes, as `--device`; None: on the CPU.
-        threads: the number of PyTorch's threads; None: 1, with which a client has the bits of a simulation.
+        threads: the number of PyTorch threads; None: 1, which gives results bit-identical to a simulation.
 
     Returns:
-        The measures of the final model.
+        The metrics of the final model.
 
     Raises:
         QuorateError: if the recipe or the data has an error, or the server rejects this client.
@@ -179,6 +179,7 @@ async def run_client(
     if not is_settled(recipe):
 
         def sends_counts(reply: ReplyHeader) -> None:
+            """Pass a reply of the row-counting runs to `sends`, relabelled from "train" to `COUNTS`."""
             sends(reply.model_copy(update={"what": COUNTS}) if reply.what == "train" else reply)
 
         run_short = partial(run_client, sends=sends_counts, gate=gate)
@@ -216,7 +217,7 @@ async def run_client(
 
 
 def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> None:
-    """Run the self-check on a client's own samples; nothing of it is sent.
+    """Run the self-check on a client's own samples; no result is sent to the server.
 
     Raises:
         SelfCheckError: if a local step differs from a plain loop's.
@@ -227,7 +228,7 @@ def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> Non
 
 
 def partitioned_training(recipe: Recipe, data: Path | None, count: int) -> Training:
-    """Load the task, and partition its data by the recipe among so many clients."""
+    """Load the task, and split its data among `count` clients with the recipe's partition."""
     return recipe.poisoned(Training(recipe.task(data), recipe.partition, count, Rand(recipe.seed)))
 
 
@@ -254,12 +255,12 @@ async def run_with_task(
     Args:
         part: number of the client's shard.
         computing: the context in which requests are processed, such as a lock.
-        accepted: is called with the numbers of each update that the server has accepted.
-        saves_model: keep the trained model in `home`, too; see `run_client`.
-        data: the folder of data sets, which the model's folder names.
-        compares: the data are not the server's, so that the client compares them before it takes part.
-        sends: is called with each reply before it is sent.
-        gate: decides what leaves the client.
+        accepted: callback that receives the scalar values of each update that the server has accepted.
+        saves_model: whether to also save the trained model in `home`; see `run_client`.
+        data: the folder of data sets, which is recorded in the model's folder.
+        compares: whether the client compares its data with the server's before taking part, because it has its own.
+        sends: callback that receives each reply before it is sent.
+        gate: the filter that decides what may leave the client.
         threads: the number of PyTorch's threads with which requests are processed.
     """
     require_common_scale(training.task, recipe)
@@ -273,12 +274,14 @@ async def run_with_task(
     folders = list[Path]()
 
     def enter(folder: Path) -> None:
+        """Remember the folder of the client's state in this run, and point the secure aggregation secrets to it."""
         folders.append(folder)
         if secrets is not None:
             secrets.enter(folder)
 
     @with_last_round(clients.algorithm, log)
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
+        """Process one request of the server, and return the client's new state and its reply."""
         torch.set_num_threads(threads)  # of the thread that processes requests
         with computing():
             if is_query(request.kind):
@@ -330,18 +333,19 @@ def secrets_of(recipe: Recipe, home: Path, identity: ClientIdentity | None = Non
 
 
 def _too_few(samples: int, recipe: Recipe) -> QuorateError | None:
-    """Return why a client must not send updates of its few samples; None if it has enough."""
+    """Return an error if a client has too few samples to send updates safely; None if it has enough."""
     least = least_samples(recipe.program.keywords.get("require"))
     if samples >= least:
         return None
     return Forbidden(
-        f"this client has {samples} of at least {least:g} samples to train on: of fewer, an update may reveal them",
-        "lower `require = {samples = ...}` in [program] for all, if that is acceptable",
+        f"this client needs at least {least:g} samples to train on, but has {samples}: an update from fewer may reveal"
+        " them",
+        "lower `require = {samples = ...}` in [program] of all recipes, if that is acceptable",
     )
 
 
 def _not_finite(training: Training, shard: Tensor) -> QuorateError | None:
-    """Return the error that a sample with NaN or infinity causes; None if there is none, or the model can take it."""
+    """Return the error that a sample with NaN or infinity causes; None if there is none, or the model tolerates it."""
     data = training.gradient.data
     if training.own_code is not None or not data.in_memory or first_not_finite((data.x, data.y)) is None:
         return None

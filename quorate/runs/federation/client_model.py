@@ -1,7 +1,7 @@
-"""The trained model in a client's own folder: the global one, or its personal model.
+"""Saves the trained model in a client's own folder: the global model, or the client's personal model.
 
-After the training, the server sends the final parameters for an evaluation. The client then writes a run's folder,
-which `quorate predict` and `quorate export` take.
+After training, the server sends the final parameters for evaluation. The client then writes a run folder, which
+`quorate predict` and `quorate export` accept.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ def save_model(
 
     Args:
         state: the folder of the client's state in this run.
-        number: the client's.
-        data: the folder of its data.
-        memory: the client's.
-        request: of the evaluation.
+        number: the client's number.
+        data: the folder of the client's data.
+        memory: the client's persistent state.
+        request: the server's evaluation request, with the final parameters.
     """
     training, folder = clients.training, state / "model"
     parameters = clients.personal(request.tensors["parameters"][0], memory)

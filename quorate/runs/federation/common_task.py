@@ -1,7 +1,7 @@
-"""Settles what the task of a federation takes from the data of all its sites, before they train.
+"""Agrees, before training, on the task settings that depend on the data of all sites, such as column encodings.
 
-Each client says which columns it has. Then short runs of the same federation add up how many rows have each value. They
-are runs like others: the server reads sums only, if the recipe has secure aggregation.
+Each client reports which columns it has. Then short runs of the same federation add up how many rows have each value.
+These are ordinary runs: with secure aggregation, the server sees only the sums.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ _UNANSWERED = 3  # questions after which a client is one of a version that compa
 _REFUSING = 2.0  # seconds for which clients learn why they don't fit together
 _UNREADABLE = "can't read its table, or lacks a column that the recipe names"
 _WAITING = ("cohort", "quorum", "deadline", "gathering", "patience")
-"""Settings of [program] that the short runs share with the training."""
+"""Settings of [program] that the short counting runs share with the training run."""
 
 
 def is_settled(recipe: Recipe) -> bool:
-    """Return whether a recipe's task takes nothing from the data of all sites, or all of it is known."""
+    """Return whether the recipe's task has no settings left that must be derived from the data of all sites."""
     task = recipe.tables["task"]
     if ":" in task["name"]:
         return True
@@ -69,15 +69,15 @@ def is_settled(recipe: Recipe) -> bool:
 
 
 def require_settled(recipe: Recipe) -> None:
-    """Refuse to train where sites can't agree on the task: in programs without rounds, on Flower and with volunteers.
+    """Reject a task whose columns sites must still agree on; for programs without rounds, Flower and volunteers.
 
     Raises:
         RecipeError: with what to write.
     """
     if not is_settled(recipe):
         raise RecipeError(
-            "sites have to encode the columns of their tables alike, and agree on them only in federated programs over"
-            " gRPC",
+            "sites must encode the columns of their tables in the same way, but can agree on an encoding only in"
+            " federated programs over gRPC",
             "copy [[task.features]] from the recipe.toml of a run on similar rows",
         )
 
@@ -86,7 +86,7 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
     """Return the recipe of a short run of the same federation that counts rows, with noise if DP-SGD protects them.
 
     Raises:
-        RecipeError: if noise protects clients as a whole.
+        RecipeError: if the recipe uses client-level differential privacy.
     """
     from quorate.tasks.columns.counting import LARGEST
 
@@ -114,7 +114,7 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
 
 
 def _count_sites(recipe: Recipe) -> int:
-    """Return the number of sites that agree: those of a round, or all if the program has no `cohort`."""
+    """Return how many sites take part in the agreement: the cohort size, or all if the program has no `cohort`."""
     return int(recipe.tables["program"].get("cohort") or recipe.workers)
 
 
@@ -124,13 +124,13 @@ def is_counting(recipe: Recipe) -> bool:
 
 
 def settled_of(recipe: Recipe) -> dict[str, Any]:
-    """Return the settings of a recipe's task that followed from the data of all sites; {} if none did."""
+    """Return the task settings that were derived from the data of all sites; {} if there are none."""
     task = recipe.tables["task"]
     return {key: task[key] for key in _SETTLED if key in task} if task.get("features") else {}
 
 
 def answer_of(recipe: Recipe) -> Answer | None:
-    """Return what clients learn that ask during the training; None if the task takes nothing from the sites' data."""
+    """Return the answer with the agreed task settings for clients that ask during training; None if there are none."""
     task = settled_of(recipe)
     return Answer(state="settled", task=task, why=_OLD_SPLITS * recipe.old_splits) if task else None
 
@@ -143,10 +143,10 @@ async def agree(
     log: Log,
     on_listening: Callable[[int], None],
 ) -> tuple[Recipe, str]:
-    """Settle the task with the clients, as their server; return the recipe, and the address with its port.
+    """Agree on the task's columns with the clients; return the completed recipe, and the address with its port.
 
     Args:
-        run: runs a recipe as `quorate.runs.federation.server.run_server` does.
+        run: function that runs a recipe as `quorate.runs.federation.server.run_server` does.
 
     Raises:
         QuorateError: if the data of the clients don't fit together.
@@ -164,7 +164,7 @@ async def agree(
     log(f"{wanted} clients first agree on the columns of their tables")
 
     async def total(columns: Sequence[SharedColumn]) -> np.ndarray:
-        """Return the sum of all sites' counts, which a short run finds."""
+        """Run a short counting run, and return the sum of all sites' row counts."""
         short = counting(recipe, [each.model_dump(mode="json") for each in columns])
         with TemporaryDirectory(prefix="quorate-") as folder:
             where = Path(folder) / "run"
@@ -175,6 +175,7 @@ async def agree(
             return found * wanted
 
     def noise(columns: Sequence[SharedColumn]) -> float:
+        """Return the standard deviation of the noise in the summed counts of these columns."""
         return deviation(recipe, len(columns)) * math.sqrt(wanted)
 
     known = False
@@ -200,7 +201,7 @@ async def agree(
             await sites.refuse(error)
         raise
     for hidden in [each.name for each in first if each.name not in {kept.name for kept in columns}]:
-        log(Problem(f"left out column `{hidden}`: noise hides its range, as the sites have too few rows"))
+        log(Problem(f"left out column `{hidden}`: the sites have too few rows, so the privacy noise hides its range"))
     counts = await total(columns)
     for _ in range(0 if noise(columns) else RECOUNTS):  # with noise, each count is charged
         if (sharper := sharpen(columns, counts)) is None:
@@ -216,7 +217,12 @@ async def agree(
             await sites.refuse(problem)
         raise problem
     for name in hidden_scales:
-        log(Problem(f"column `{name}` only tells whether a row has its most frequent number: noise hides the others"))
+        log(
+            Problem(
+                f"column `{name}` is reduced to whether a row has its most frequent value: the privacy noise hides the"
+                " other values"
+            )
+        )
     for note in list_omissions(columns, counts, noise(columns)):
         log(Problem(note))
     log(f"agreed on {len(found['features'])} columns: {', '.join(each['name'] for each in found['features'])}"[:500])
@@ -224,27 +230,28 @@ async def agree(
 
 
 def _find_problem(features: Sequence[Mapping[str, Any]], target: str, hidden: Sequence[str]) -> DataError | None:
-    """Return why no model can be trained with the features of all sites; None if one can.
+    """Return an error if no model can be trained on the features that all sites share; otherwise None.
 
     Args:
-        hidden: the columns whose scale noise has hidden.
+        hidden: the columns whose scale the privacy noise has hidden.
     """
     if target in hidden:
         return DataError(
-            f"column `{target}` can't be predicted: noise hides the range of all but its most frequent number",
+            f"column `{target}` can't be predicted: the privacy noise hides the range of all but its most frequent"
+            " value",
             "a lower `count_noise_multiplier` in [privacy], which raises epsilon; or copy [[task.features]] from the"
             " recipe.toml of a run on public or simulated rows",
         )
     if len(features) < 2:
         return DataError(
-            f"no column besides `{target}` holds numbers or categories that differ, and that all sites have",
+            f"apart from `{target}`, no column that all sites have contains varying numbers or categories",
             'agree on the columns, or write from = "..." for them in site.toml',
         )
     return None
 
 
 class _Sites:
-    """What the server knows of its clients while they agree.
+    """The server's view of its clients while they agree on the columns.
 
     Args:
         comparison: the number of the last comparison of each client's data with the others'.
@@ -258,10 +265,11 @@ class _Sites:
         self._answer, self._changed, self.comparison = Answer(state="wait"), asyncio.Event(), 0
 
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
-        """Answer questions while the context lasts; yields the port."""
+        """Return a context in which the server answers the clients' questions; it yields the port."""
         return listening(_refuse, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply)
 
     def _reply(self, number: int, question: Question) -> Answer:
+        """Record the columns or comparison result that a client reports, and return the server's current answer."""
         from quorate.tasks.columns.shared import SharedColumn
 
         if question.compared is None or not question.compared.ends:
@@ -280,12 +288,13 @@ class _Sites:
         return self._answer
 
     async def _until(self, found: Mapping[int, object], wanted: int) -> None:
+        """Wait until `found` has entries from at least `wanted` clients."""
         while len(found) < wanted:
             await self._changed.wait()
             self._changed.clear()
 
     async def merged(self, wanted: int) -> tuple[list[SharedColumn], list[str]]:
-        """Return the columns on which so many clients agree, and notes on others.
+        """Wait for `wanted` clients, and return the columns that they share and notes on the other columns.
 
         Raises:
             QuorateError: if their data don't fit together; the clients are informed.
@@ -311,7 +320,7 @@ class _Sites:
         await asyncio.sleep(_REFUSING)
 
     async def fit(self, columns: Sequence[SharedColumn], total: np.ndarray, wanted: int) -> bool:
-        """Let each client compare its data with the others', and return whether all take part with them."""
+        """Let each client compare its data with the summed counts, and return whether all clients still take part."""
         from quorate.tasks.columns.deviations import mixed, summed
 
         self.comparison += 1
@@ -341,13 +350,13 @@ async def agreed(
     give_up: float | None,
     gate: ExitGate = OPEN_GATE,
 ) -> Recipe:
-    """Settle the task with the others, as a client, and return the recipe.
+    """Agree on the task's columns with the server and the other sites, and return the completed recipe.
 
     Args:
-        run: runs a recipe as `quorate.runs.federation.client.run_client` does.
+        run: function that runs a recipe as `quorate.runs.federation.client.run_client` does.
         home: the client's folder.
         give_up: seconds without an answer after which to stop; None: never.
-        gate: decides what leaves the client.
+        gate: the filter that decides what may leave the client.
 
     Raises:
         QuorateError: if this client's data can't be read, or don't fit those of the others.
@@ -357,7 +366,7 @@ async def agreed(
     from quorate.tasks.columns.omissions import list_merged_categories
 
     def charge() -> None:
-        """Charge this client for a release of counts."""
+        """Charge this client's privacy ledger for one release of counts."""
         number = [str(identity.number)]
         charge_before(recipe, home / LEDGER, number, cost := charges(recipe, number, 1))
         gate.note_noise(cost)
@@ -379,7 +388,7 @@ async def agreed(
         if answer is None:
             if time.monotonic() - last >= _SILENT:  # between two runs, there is none for a moment
                 for say in log_once:
-                    say("the server can't be reached yet; this client tries again and again")
+                    say("the server can't be reached yet; this client keeps retrying")
                 log_once.clear()
             if give_up is not None and time.monotonic() - last >= give_up:
                 raise RunError(f"the server has been unreachable for {give_up:.0f} seconds", "a larger --give-up")
@@ -419,7 +428,7 @@ async def agreed(
 
 
 def _read_features(columns: ByName[Column], answer: Answer) -> list[Feature]:
-    """Return the settled features that are valid and that this client has; loading the task refuses the others."""
+    """Return the agreed features that are valid and that this client has; loading the task rejects the others."""
     from quorate.tasks.columns.encoding import Feature
 
     found = list[Feature]()
@@ -430,7 +439,7 @@ def _read_features(columns: ByName[Column], answer: Answer) -> list[Feature]:
 
 
 async def _end(identity: ClientIdentity, question: Question, recipe: Recipe) -> None:
-    """If this client does not take part with its data, tell the server, which would wait for it."""
+    """If this client withdraws because its data don't fit, tell the server, which would otherwise wait for it."""
     until = time.monotonic() + _SILENT
     while question.compared is not None and question.compared.ends and time.monotonic() < until:
         if await ask(identity, question, recipe.federation) is not None:
@@ -439,9 +448,9 @@ async def _end(identity: ClientIdentity, question: Question, recipe: Recipe) -> 
 
 
 async def _refuse(_: object, context: Any) -> None:
-    """End the stream of a client that wants to train already; it tries again."""
+    """Abort the stream of a client that wants to train before the columns are agreed; the client retries."""
     await context.abort(grpc.StatusCode.UNAVAILABLE, "the clients first agree on the columns of their tables")
 
 
 def _quiet(text: str) -> None:
-    """Log nothing of a short run."""
+    """Discard a log line of a short counting run."""

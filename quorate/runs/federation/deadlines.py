@@ -1,4 +1,4 @@
-"""Which clients of a federation will miss the deadline of each round, by the links and machines of [cluster]."""
+"""Predicts from the links and machines of [cluster] which clients will miss the deadline of every round."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BUFFER = 'add them to a later round with `late = "buffer"` in [program], or '
 
 
 def missed_deadline(recipe: Recipe, training: Training) -> str:
-    """Return a sentence on the clients whose replies would always be too late; "" if there are none."""
+    """Return a warning about clients whose replies would always miss the deadline; "" if there are none."""
     program, size = recipe.program.keywords, recipe.workers
     deadline = program.get("deadline", DAY)
     if deadline >= DAY or program.get("late") == "buffer" or "late" not in settings(recipe.program.func):

@@ -1,4 +1,4 @@
-"""A federation in words, as `quorate check` prints it: who is left out, who can read what, how private it is."""
+"""Describes a federation for `quorate check`: who is left out, who can read what, and how private it is."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
 _EXACT = ("fed_sgd", "local_only")
-"""Algorithms that average no parameters which clients have trained by themselves."""
+"""Algorithms that do not average locally trained parameters."""
 _NEED_OTHERS = ("alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum", "slow_drip")
-"""Attacks that forge from the differences between updates, and so leave a single update as it is."""
+"""Attacks that build on the differences between updates, and so leave a single update unchanged."""
 
 
 def described(recipe: Recipe, about: str) -> list[tuple[str, str]]:
-    """Return (label, text) lines; see `quorate.runs.workloads.Workload.described`."""
+    """Return the (label, text) lines of `quorate check` on one topic: "weights", "readers" or "noise"."""
     if about == "weights" and not recipe.plan(recipe.workers).replicated_data:
         return _left_out(recipe)
     if about == "readers":
@@ -38,7 +38,7 @@ def described(recipe: Recipe, about: str) -> list[tuple[str, str]]:
 
 
 def warned(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
-    """Return (label, text) lines on what noise does to the model, and protects of the examples."""
+    """Return the (label, text) lines of `quorate check` on the effects of noise, privacy, proofs and late clients."""
     lines = [("warning" if isinstance(each, Problem) else "model", each) for each in expected(recipe, training)]
     if recipe.privacy.example_noise_multiplier:
         lines.append(("epsilon of an example", epsilon_of_examples(recipe, training)))
@@ -49,10 +49,10 @@ def warned(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
 
 
 def expected(recipe: Recipe, training: Training) -> list[str]:
-    """Return sentences on what the settings mean for this model, for `quorate check` and the start of a run.
+    """Return notes on how the settings will affect this model, for `quorate check` and the start of a run.
 
     Returns:
-        Those on what the user should change are of the type `Problem`.
+        The notes; those that call for a change by the user are of the type `Problem`.
     """
     found, cautions = effects_of_noise(recipe, training), training.task.cautions
     if "mean" in cautions and name_of(recipe.program.keywords.get("algorithm", FED_AVG)) not in _EXACT:
@@ -90,7 +90,7 @@ def _describe_idle_attack(recipe: Recipe) -> list[str]:
 
 
 def without_effect(recipe: Recipe) -> list[str]:
-    """Return sentences on settings that do less than one may expect, for `quorate check` and the server's log."""
+    """Return warnings on secure aggregation settings that do less than one may expect, for `check` and the server."""
     privacy, quorum = recipe.privacy, recipe.program.keywords.get("quorum", 1)
     if not privacy.secure_aggregation:
         return []
@@ -102,39 +102,48 @@ def without_effect(recipe: Recipe) -> list[str]:
         )
     if privacy.members is None and find_proofs(recipe.exchange) is not None:
         found.append(
-            "across machines, clients accept the first key holder's key that the server sends, so a server that lies"
-            " could send its own and read their rows; `members` in [privacy] prevents it"
+            "across machines, clients accept the first key holder's key that the server sends, so a malicious server"
+            " could send its own key and read their rows; `members` in [privacy] prevents it"
         )
     if privacy.min_clients == 2:
         found.append(
-            "with `min_clients = 2`, the sum may be of two updates, and each of these clients can compute the other's;"
-            " `min_clients = 3` in [privacy] prevents it"
+            "with `min_clients = 2`, a sum may contain only two updates, so each of these clients can compute the"
+            " other's; `min_clients = 3` in [privacy] prevents it"
         )
     return found
 
 
 def _describe_auditors(recipe: Recipe) -> list[tuple[str, str]]:
-    """Return the lines on who audits masked updates, and on the forgeries that pass."""
+    """Return (label, text) lines on who audits masked updates, and on which forgeries go undetected."""
     program, auditors = recipe.program.keywords, recipe.privacy.auditors
     if not (recipe.privacy.secure_aggregation and program.get("audits")):
         return []
     named = ", ".join(f"`{each.name}`" for each in auditors or ())
     size = "none, as it is compared bit by bit"
     if tolerance := program.get("tolerance"):
-        size = f"up to {tolerance:g} of its length, besides rounding, and one unit of the encoding in each entry"
+        size = f"up to {100 * tolerance:g}% of its norm, plus rounding, and one quantisation step in each element"
     return [
         ("auditors", named or "one for all clients here; `quorate federation serve` needs `auditors` in [privacy]"),
-        ("forgeries that pass", f"of an audited update: {size}"),
-        ("", "any, of an update that is not drawn, or whose auditor colludes with the client"),
-        ("", "any, in what key holders or neighbours send to remove the masks: that is not audited"),
+        ("forgeries that pass", f"in an audited update: {size}"),
+        ("", "any forgery in an update that is not drawn for an audit, or whose auditor colludes with the client"),
+        (
+            "",
+            "any forgery in the messages with which key holders or neighbours remove the masks: these are not audited",
+        ),
         ("security review", "no third party has audited this protocol or its code"),
     ]
 
 
 def _left_out(recipe: Recipe) -> list[tuple[str, str]]:
+    """Return (label, text) lines on the minimum samples per client, and warnings about too small rounds."""
     least = max(1, least_samples(recipe.program.keywords.get("require")))
     lines = [("samples", f"at least {least:g} per client: an update of very few samples may reveal them")]
     smallest = recipe.program.keywords.get("quorum", recipe.program.keywords.get("buffer", 1))
     if smallest == 1 and not recipe.privacy.secure_aggregation:
-        lines.append(("warning", "a round of one client shows its update to all, as the difference of two models"))
+        lines.append(
+            (
+                "warning",
+                "a round with a single client reveals its update to everyone, as the difference between two models",
+            )
+        )
     return lines + [("warning", each) for each in without_effect(recipe)]

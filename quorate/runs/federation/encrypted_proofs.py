@@ -1,4 +1,4 @@
-"""What `quorate check` refuses and prints about the task of a recipe with encrypted proofs."""
+"""The checks and descriptions of `quorate check` for the task of a recipe with encrypted proofs."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from quorate.privacy.encrypted_proofs.statement import Statement
 
 _LIMITS = (
-    "rows are proven to be those committed, not to be true; losses are not proven; the key holder is trusted for its"
-    " verdicts; no third party has audited the method"
+    "the proofs show that the rows are those committed, not that they are true; losses are not proven; the key holder"
+    " is trusted for its verdicts; no third party has audited the method"
 )
 
 
 def check_task(recipe: Recipe, training: Training) -> None:
-    """Refuse a model, a loss or data of which clients could send no proof.
+    """Reject a model, loss or data for which clients could not produce encrypted proofs.
 
     Raises:
         QuorateError: With what to change.
@@ -37,9 +37,17 @@ def check_task(recipe: Recipe, training: Training) -> None:
     network = describe_network(task)
     load_context()  # or say which extra is missing
     for is_used, what, hint in (
-        (recipe.early_stopping.metric is not None, "sum no measures for early stopping", "leave out [early_stopping]"),
+        (
+            recipe.early_stopping.metric is not None,
+            "can't aggregate metrics for early stopping",
+            "leave out [early_stopping]",
+        ),
         (bool(task.unfreeze), "train all layers in each step", "leave out [unfreeze]"),
-        (bool(task.distance_correlation), "support no such penalty", "leave out [distance_correlation]"),
+        (
+            bool(task.distance_correlation),
+            "don't support a distance correlation penalty",
+            "leave out [distance_correlation]",
+        ),
         (task.train.sampling_weights is not None, "use each row once in an epoch", "use a loader without weights"),
     ):
         if is_used:
@@ -55,33 +63,36 @@ def check_task(recipe: Recipe, training: Training) -> None:
 
 
 def describe_proofs(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
-    """Return (label, text) lines on what encrypted proofs cost and show; none for other recipes."""
+    """Return (label, text) lines on the costs and guarantees of encrypted proofs; [] for other recipes."""
     if (proofs := find_proofs(recipe.exchange)) is None:
         return []
     from quorate.privacy.encrypted_proofs.ckks import CIPHERTEXT_BYTES
     from quorate.privacy.encrypted_proofs.verifier import compute_tolerance
 
     uploads = recipe.program.keywords["rounds"] + proofs.repeats
-    unchecked = "" if proofs.share == 1 else ", and the others are summed as they are"
+    unchecked = "" if proofs.share == 1 else ", and the others are summed unchecked"
     texts = [f"{100 * proofs.share:g} % of the uploads are checked{unchecked}; a client signs at most {uploads}"]
     tolerance = "`proof_tolerance`"
     if statements := _make_extreme_statements(recipe, training):
         rows, update, witness = (units.size(CIPHERTEXT_BYTES * count) for count in statements[-1].counts)
-        texts.append(f"a client sends up to {rows} of rows once, and {update} of update and {witness} of proof a round")
+        texts.append(
+            f"a client sends up to {rows} of rows once, then {update} of update and {witness} of proof per round"
+        )
         tolerance = f"{max(compute_tolerance(each) / each.weight for each in statements):.2g}"
-    texts.append(f"a forgery of length e passes a check with a probability of about 0.8 x {tolerance} / e")
+    texts.append(f"a forgery of norm e passes a check with a probability of about 0.8 x {tolerance} / e")
     return [("" if place else "encrypted proofs", text) for place, text in enumerate([*texts, _LIMITS])]
 
 
 def _has_shards(recipe: Recipe, training: Training) -> bool:
+    """Return whether the training data of all clients are on this machine."""
     return training.size == recipe.workers and not training.task.train.absent
 
 
 def _make_extreme_statements(recipe: Recipe, training: Training) -> list[Statement]:
-    """Return the first statements of the smallest and the largest client; none if the clients' data are elsewhere.
+    """Return the first-round proof statements of the smallest and largest client; [] if their data are elsewhere.
 
     Raises:
-        RecipeError: If the smallest client would be too light in a sum.
+        RecipeError: If the smallest client's weight in the sum would be too small.
     """
     from quorate.federated.encrypted_proofs.statements import LEAST_WEIGHT, view_round
 
@@ -95,7 +106,7 @@ def _make_extreme_statements(recipe: Recipe, training: Training) -> list[Stateme
     updates, unit = cast("ProvenUpdates", clients.protected), 2 ** (max(counts) - 1).bit_length()
     if min(counts) < LEAST_WEIGHT * unit:
         raise RecipeError(
-            f"a client with {min(counts)} rows is too small for encrypted proofs beside one with {max(counts):,}",
+            f"a client with {min(counts)} rows is too small for encrypted proofs when another has {max(counts):,}",
             f"require = {{samples = {LEAST_WEIGHT * unit:.0f}}} in [program]",
         )
     views = (view_round(training, clients.settings, clients.size, 0, 0, rows) for rows in (min(counts), max(counts)))

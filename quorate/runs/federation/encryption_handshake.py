@@ -20,19 +20,19 @@ from quorate.runs.federation.handshake import request_limits
 from quorate.runs.recipe.recipe import Recipe
 
 _FOLLOWING = (
-    "the server encrypts with OpenFHE, and so does this client: one client that helps a lying server can then reveal"
-    ' updates; library = "seal" in all recipes prevents this'
+    "the server encrypts with OpenFHE, and so does this client: one client that colludes with a malicious server can"
+    ' then reveal updates; library = "seal" in all recipes prevents this'
 )
 
 
 def describe_library(recipe: Recipe) -> dict[str, float]:
-    """Return the facts that a server demands of its clients; {} unless it uses SEAL."""
+    """Return the handshake fact that says SEAL is used, which a server requires of its clients; {} without SEAL."""
     protocol = find_protocol(recipe)
     return {} if protocol is None or protocol.uses_openfhe else {HAS_SEAL: 1.0}
 
 
 def add_library(runtime: ClientRuntime, recipe: Recipe, clients: Client, log: Callable[[str], None]) -> ClientRuntime:
-    """Return a client that reports whether it has SEAL, and accepts requests of OpenFHE if its recipe allows that.
+    """Return the client runtime, extended to report whether it has SEAL and to accept OpenFHE if its recipe allows.
 
     Raises:
         RunError: if no library is installed that the recipe allows.

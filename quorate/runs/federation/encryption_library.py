@@ -41,8 +41,8 @@ def describe_fallback(recipe: Recipe) -> list[str]:
         return []
     return [
         Problem(
-            "homomorphic encryption uses OpenFHE, because SEAL (the package tenseal) is not installed. The model is the"
-            " same, but one client that helps a lying server can reveal updates. To keep OpenFHE, add"
+            "homomorphic encryption uses OpenFHE, because SEAL (the package tenseal) is not installed. The model is"
+            " the same, but one client that colludes with a malicious server can reveal updates. To keep OpenFHE, add"
             f' library = "openfhe" to `secure_aggregation` in [privacy]. For SEAL, type: {install_command("he")}'
         )
     ]

@@ -1,4 +1,4 @@
-"""What a run's folder still answers when its server has ended: the status, and clients that ask for the run."""
+"""Answers from a run folder after its server has exited: the last status, and notices to clients that still wait."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def status(where: Path) -> Status | None:
 
 
 def participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
-    """Return the runs of a federation below a folder: `run`, `id`, and the number of `rounds` of each client in it.
+    """List a federation's runs below a folder, each with `run`, `id`, and the number of `rounds` per client.
 
     In a program without rounds, all clients take part, and count 1.
 
@@ -61,7 +61,7 @@ def participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
 
 
 def inform_clients(where: Path, log: Log = log_to_stderr) -> None:
-    """Serve a finished run once more, for clients that wait for it: also those that were informed and started again.
+    """Serve a finished run once more to tell waiting clients that it is over, including clients that restarted.
 
     This takes `reconnect_grace` seconds, or less if all clients that took part connect before. Runs without clients on
     other machines, and those whose federation is not on this machine, are left alone.

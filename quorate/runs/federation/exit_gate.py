@@ -1,7 +1,7 @@
-"""The one way by which anything that depends on a client's data reaches the server.
+"""The exit gate: the only path by which anything derived from a client's data reaches the server.
 
-A client calls its gate at each point where something leaves. This gate lets everything pass; that of a site enforces
-the site's rules (`quorate.sites.site.exit_gate`).
+A client calls its gate wherever something is sent. This default gate lets everything pass; a site's gate enforces the
+site's rules (`quorate.sites.site.exit_gate`).
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from quorate.tasks.columns.shared import SharedColumn
 
 Compute = Callable[[ClientTask], tuple[Tree, InMemoryReply]]
-"""Processes a request, and returns the client's new memory and its reply."""
+"""A function that processes a request, and returns the client's new state and its reply."""
 Describe = Callable[[int], "list[SharedColumn]"]
-"""Returns the names, kinds and categories of a client's columns, given the largest number of rows of one person."""
+"""A function that returns the names, kinds and categories of a client's columns, given the most rows per person."""
 
 
 class ExitGate:
     """Decides what leaves a client. Each method may raise a `QuorateError`, and then nothing is sent."""
 
     def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
-        """Return what the server may learn about the client's columns before a training.
+        """Return the description of the client's columns that may be sent to the server before training.
 
         Args:
             columns: The client's columns with their values.
@@ -45,7 +45,7 @@ class ExitGate:
         """Check a loaded task before the client connects, and return the function that will process requests.
 
         Args:
-            recipe: The training's recipe, or that of a short run that counts rows.
+            recipe: The recipe of the training run, or of a short run that counts rows.
             number: The client's number.
             shard: (n,), positions of the client's samples.
         """
@@ -55,11 +55,11 @@ class ExitGate:
         """Record that the client is adding noise to what it releases next; the code that adds it calls this."""
 
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
-        """Process a request, and return the client's new memory and the reply that may be sent."""
+        """Process a request, and return the client's new state and the reply that may be sent."""
         return compute(task)
 
     def release_error(self, error: QuorateError) -> str:
-        """Return what the server may learn about an error."""
+        """Return the text of an error that may be sent to the server."""
         return error.public_problem or error.problem
 
 

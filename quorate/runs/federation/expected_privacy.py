@@ -1,4 +1,4 @@
-"""What the noise of a federation will protect, before a run is started."""
+"""Forecasts the differential privacy (epsilon) of a federation before a run starts."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from quorate.training.training import Training
 
 _RARE = 0.05  # probability that some client takes part more often than is forecast
 REASONABLE = 10.0
-"""The epsilon from which on there is next to no protection."""
+"""The epsilon above which there is almost no protection."""
 LARGEST_DELTA = 0.01
-"""The delta above which epsilon says next to nothing, however few clients or examples there are."""
+"""The delta above which epsilon is almost meaningless, however few clients or examples there are."""
 
 Spent = Mapping[str, Mapping[Release, float]]
-"""What clients have spent before, by name."""
+"""The privacy budget that each client has already spent, by client name."""
 
 
 def expected_epsilon(recipe: Recipe) -> float:
-    """Return the epsilon of a whole run for the client that takes part most; see `most_rounds`."""
+    """Return the epsilon of a whole run for the client that is selected most often; see `most_rounds`."""
     return epsilon(releases_of(recipe), recipe.privacy.delta)
 
 
 def most_rounds(recipe: Recipe) -> int:
-    """Return in how many rounds a client takes part at most, with a probability of 95 %, if all are present.
+    """Return a bound, with 95% probability, on the number of rounds of any one client, if all clients are present.
 
     The number of a client's rounds is binomial if clients are selected at random; else it may be selected in all.
     """
@@ -48,13 +48,13 @@ def most_rounds(recipe: Recipe) -> int:
 
 
 def epsilon_of_clients(recipe: Recipe) -> str:
-    """Return the epsilon of the client that takes part most, with what the ledger has spent before, in words."""
+    """Describe the epsilon of the most often selected client, including the budget already spent in the ledger."""
     settings, spent = recipe.privacy, _spent_before(recipe, "client")
     releases, rounds = releases_of(recipe), int(recipe.program.keywords["rounds"])
     value, client = largest_epsilon({name: total(own, releases) for name, own in spent.items()}, settings.delta)
     most, before = most_rounds(recipe), " with earlier runs in the ledger" if any(spent.values()) else ""
     at_most = "" if settings.noise == "central" or most == rounds else "at most "
-    whom = f" for a client in {most} of them" if at_most else ""
+    whom = f" for a client that takes part in {most} of them" if at_most else ""
     text = f"{at_most}{value:.3g} after all rounds{whom}{before}, {_rate_protection(value, settings.delta)}"
     if settings.max_epsilon is None or value <= settings.max_epsilon:
         return text
@@ -64,7 +64,7 @@ def epsilon_of_clients(recipe: Recipe) -> str:
 
 
 def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
-    """Return the epsilon of a single example under DP-SGD, an upper bound for all clients, in words."""
+    """Describe the epsilon of a single example under DP-SGD, as an upper bound over all clients."""
     settings, program, times = recipe.privacy, recipe.program.keywords, most_rounds(recipe)
     spent = _spent_before(recipe, "example")
     found, counts = (
@@ -79,28 +79,29 @@ def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
     value, _ = largest_epsilon(found, settings.delta)
     end = ""
     if settings.max_epsilon is not None and value > settings.max_epsilon:
-        end = f"; `max_epsilon` = {settings.max_epsilon:g} ends the run before"
+        end = f"; `max_epsilon` = {settings.max_epsilon:g} ends the run earlier"
     before = ", with the counts by which sites agree on columns" if counts else ""
     return f"at most {value:.3g} after all rounds{before}, {_rate_protection(value, settings.delta)}{end}"
 
 
 def _rate_protection(epsilon: float, delta: float) -> str:
+    """Return a text with delta and a verbal rating of the protection that (epsilon, delta) gives."""
     words = "next to no protection; use a smaller delta" if delta > LARGEST_DELTA else strength(epsilon)
     return f"delta = {delta:g}: {words}"
 
 
 def strength(epsilon: float) -> str:
-    """Return what an epsilon is worth in words: the tiers of Ponomareva et al., "How to DP-fy ML", JAIR 2023."""
+    """Rate an epsilon in words, by the tiers of Ponomareva et al., "How to DP-fy ML", JAIR 2023."""
     if epsilon > REASONABLE:
         return "next to no protection; use more noise"
     return "strong protection" if epsilon <= 1 else "reasonable protection"
 
 
 def releases_of(recipe: Recipe, noise: float | None = None) -> Mapping[Release, float]:
-    """Return what a run charges the client that takes part most, if all clients are present in all rounds.
+    """Return the noisy releases, with counts, charged to the most often selected client if all are always present.
 
     Args:
-        noise: a `noise_multiplier` in place of the recipe's.
+        noise: a `noise_multiplier` to use instead of the recipe's.
     """
     settings, rounds, times = recipe.privacy, int(recipe.program.keywords["rounds"]), most_rounds(recipe)
     noise = settings.noise_multiplier if noise is None else noise
@@ -113,7 +114,7 @@ def releases_of(recipe: Recipe, noise: float | None = None) -> Mapping[Release, 
 
 
 def _rounds_within(recipe: Recipe, spent: Mapping[Release, float], limit: float) -> int:
-    """Return after how many rounds a run probably ends, since a client has spent its budget; 0 if that is not known."""
+    """Estimate after how many rounds some client reaches the epsilon `limit`, which ends the run; 0 if unknown."""
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     if settings.noise == "tree":
         return 0
@@ -129,21 +130,21 @@ def _rounds_within(recipe: Recipe, spent: Mapping[Release, float], limit: float)
 
 
 def _more_often(times: Any, rounds: Any, share: float) -> Any:
-    """Return the probability that a client which is selected with a probability takes part more than so many times."""
+    """Return the probability of being selected in more than `times` of `rounds`, each with probability `share`."""
     from scipy.special import bdtrc
 
     return np.where(times >= rounds, 0.0, bdtrc(np.minimum(times, rounds), rounds, share))
 
 
 def _spent_before(recipe: Recipe, unit: Unit) -> Spent:
-    """Return what clients have spent in other runs; of those that have spent the same, one is named."""
+    """Return the privacy budget that clients spent in earlier runs, with one representative per distinct amount."""
     with copied_ledger(recipe) as ledger:
         clients = ledger.representatives(map(str, range(recipe.workers)), unit)
         return {client: ledger.spent(client, unit) for client in clients}
 
 
 def replies(recipe: Recipe) -> int:
-    """Return the expected number of updates in a sum."""
+    """Return the expected number of client updates in one aggregated sum."""
     program = recipe.program.keywords
     return int(program.get("buffer", program.get("cohort", 10)))
 

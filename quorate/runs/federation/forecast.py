@@ -1,4 +1,4 @@
-"""The forecast of a federation, from some of its rounds on the simulator's virtual clock."""
+"""Forecasts a federated run by simulating a few rounds on the virtual clock and extrapolating."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _RATE = 0.01  # of the step that stands for a client's training
 
 
 def whole_run(recipe: Recipe, size: int, training: Training) -> Forecast:
-    """Forecast a run; see `quorate.runs.forecast.forecast`."""
+    """Forecast a federated run from a few simulated rounds; see `quorate.runs.forecast.forecast`."""
     if recipe.privacy.max_epsilon is not None:
         _require_budget(recipe, size, training)
     settings, federation = recipe.program.keywords, ShortFederations(recipe, size, training)
@@ -52,7 +52,7 @@ def whole_run(recipe: Recipe, size: int, training: Training) -> Forecast:
 
 
 def _require_budget(recipe: Recipe, size: int, training: Training) -> None:
-    """Refuse a run whose clients can't afford the first round.
+    """Reject a run whose clients lack the privacy budget for the first round.
 
     Raises:
         BudgetSpent: as the run would.
@@ -64,11 +64,12 @@ def _require_budget(recipe: Recipe, size: int, training: Training) -> None:
 
 
 class ShortFederations:
-    """Simulations of a federation, each of a number of rounds.
+    """Runs short simulations of a federation, for forecasts.
 
     Args:
-        exchange: None: that of the recipe without noise, which changes no size. Clients don't train by DP-SGD.
-        trains: let clients really train.
+        exchange: the exchange to simulate; None: the recipe's without noise, which changes no message size. Clients
+            never use DP-SGD here.
+        trains: whether clients really train, instead of returning a stand-in update.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class ShortFederations:
         """Whether clients really train, as the server checks what they send."""
 
     def run(self, rounds: int) -> Mapping[str, Any]:
-        """Simulate so many rounds from the start, and return the summary of their trace."""
+        """Simulate the first `rounds` rounds, and return the summary of their trace."""
         recipe, training, trace = self._recipe, self._training, Trace(self._size + 1)
         length = {"rounds" if "rounds" in recipe.program.keywords else "steps": rounds}
         clients = client_of(partial(recipe.program, **length), training, self._exchange, self._size)
@@ -102,7 +103,7 @@ class ShortFederations:
         return trace.summary()
 
     def _train(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
-        """Return parameters that differ from the start as after one step."""
+        """Return a cheap stand-in for each client's local training: its starting parameters after one gradient step."""
         results: list[Trained | QuorateError] = []
         for work in works:
             start, steps = materialized(work.start), len(work.sizes)

@@ -1,4 +1,4 @@
-"""Common parts of a federation's server and clients: the agreement on tensors, and the task."""
+"""Code shared by a federation's server and clients: size limits of message tensors, and loading the task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.training.training import Training
 
 
 def require_federated(recipe: Recipe) -> None:
-    """Refuse a recipe that is not of a federation, or that would choose the device for its sites.
+    """Reject a recipe whose program is not federated, or that sets the device, which each site must choose itself.
 
     Raises:
         RunError: with the name of its program, or the device.
@@ -36,12 +36,13 @@ def require_federated(recipe: Recipe) -> None:
 
 
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
-    """Return the largest tensors that replies may have, by the kind of request."""
+    """Return a function from a request's kind to templates of the largest tensors that its reply may contain."""
     of_training = _limit_training_replies(clients)
     return lambda kind: clients.statistics.describe_reply(kind) if is_of_study(kind) else of_training(kind)
 
 
 def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Message]]:
+    """Return a function from a request's kind to its largest reply tensors, for requests other than statistics."""
     if (protected := clients.protected) is not None:
         opening = {} if clients.openings is None else clients.openings.describe(protected)
         return lambda kind: {**protected.reply_like(kind), **(opening if kind == "train" else {})}
@@ -53,7 +54,7 @@ def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Mes
 
 
 def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
-    """Return the largest tensors that requests may have, by their kind."""
+    """Return a function from a request's kind to templates of the largest tensors that the request may contain."""
 
     def limits(kind: str) -> Mapping[str, Message]:
         clients.require_known(kind)
@@ -74,7 +75,7 @@ def training_of(recipe: Recipe, data: Path | None, clients: int | None = None) -
     """Load the task with the data that a server evaluates on, or that a client owns.
 
     Args:
-        clients: partition the training data among so many by the recipe; None: it is one shard.
+        clients: the number of clients among which the recipe's partition splits the training data; None: one shard.
     """
     partition, size = (iid, 1) if clients is None else (recipe.partition, clients)
     training = Training(recipe.task(data), partition, size, Rand(recipe.seed))
@@ -83,4 +84,4 @@ def training_of(recipe: Recipe, data: Path | None, clients: int | None = None) -
 
 
 Log = Callable[[str], None]
-"""Is called with each event, as a line of text."""
+"""A callback that receives each event as a line of text."""

@@ -1,4 +1,4 @@
-"""The folder of a client's state, its home: it holds secrets, and what the client has learned from its data."""
+"""A client's home: the folder of its state, which holds secrets and information derived from its data."""
 
 from __future__ import annotations
 
@@ -16,5 +16,7 @@ _ENTRY = (  # a folder for each run, and files
 
 
 def private_home(home: Path) -> AbstractContextManager[None]:
-    """Create a client's folder, for this user only; one that exists becomes private, unless it holds other files."""
+    """Create a client's folder with access for this user only; make an existing one private unless it has other
+    files.
+    """
     return private_folder(home, lambda name: re.fullmatch(_ENTRY, name) is not None)

@@ -33,16 +33,16 @@ _LABELS = {
     "ended": "ended",
     "shut out": "excluded",
 }
-"""What a client's state in a `Status` is called here."""
+"""The display label of each client state in a `Status`."""
 _STATES = {"over": "finished"}
-"""What a run's state in a `Status` is called here."""
+"""The display label of each run state in a `Status`."""
 _ENDED = ("over", "stopped", "failed")
 _BUSY, _IDLE = ("asked", "sending", "replied"), ("waiting",)
 _TRAFFIC = ("sent", "received")
 
 
 def duration(count: float | None) -> str:
-    """Write seconds in two units at most: `7 s`, `3 min 20 s`, `2 h 5 min`, `4 d 3 h`."""
+    """Format seconds with at most two units: `7 s`, `3 min 20 s`, `2 h 5 min`, `4 d 3 h`."""
     if count is None:
         return "-"
     whole = round(count)
@@ -63,7 +63,7 @@ def _measures(values: Mapping[str, float]) -> str:
 
 
 def run_table(status: Status) -> Table:
-    """Return the state of a run, a property in each row."""
+    """Build a table of a run's status, with one property per row."""
     table = Table(show_header=False, box=None, pad_edge=False)
     states = [client.state for client in status.clients]
     busy = sum(state in _BUSY for state in states)
@@ -84,7 +84,7 @@ def run_table(status: Status) -> Table:
 
 
 def clients_table(status: Status, limit: int = _CLIENTS) -> Table:
-    """Return the state of clients: busy ones first, then by their last message."""
+    """Build a table of the clients' states, busy clients first, then by the time of their last message."""
     table = Table(box=None, pad_edge=False)
     for name in ("client", "name", "state", "last message", "rounds", "up", "down", "violations", "valid"):
         table.add_column(name, justify="left" if name in ("name", "state") else "right")
@@ -105,7 +105,7 @@ def _order(state: str) -> int:
 
 
 def status_tables(status: Status) -> RenderableType:
-    """Return both tables of a status, and why clients have failed."""
+    """Render the run table, the client table, and the problems that clients have reported."""
     failed = [client for client in status.clients if client.problem][:_CLIENTS]
     reasons = [_plain(f"client {client.number} `{client.name}`: {client.problem}") for client in failed]
     tables: list[RenderableType] = [run_table(status)]
@@ -118,7 +118,7 @@ def watch(query: Callable[[], Status], console: Console, interval: float = 1.0) 
     """Show the state of a run until it is finished or stopping.
 
     Args:
-        query: returns the state; its error ends the display.
+        query: function that returns the status; an error from it ends the display.
         interval: seconds between two queries.
     """
     with Live(console=console, auto_refresh=False) as live:
@@ -134,9 +134,9 @@ class Rounds:
     """A table of a run's last rounds; `update` is a `Progress`.
 
     Args:
-        rounds: of the whole run.
-        cohort: clients in a round.
-        now: returns seconds.
+        rounds: the total number of rounds of the run.
+        cohort: the number of clients per round.
+        now: a clock that returns seconds.
     """
 
     def __init__(self, rounds: int, cohort: int, now: Callable[[], float] = time.monotonic) -> None:
@@ -148,10 +148,10 @@ class Rounds:
         self.began = now()
 
     def update(self, round: int, measures: Mapping[str, float]) -> None:
-        """Add a round that is done, counted from 1.
+        """Add a completed round, counted from 1, to the table.
 
         Args:
-            measures: the last evaluation, and `sent` and `received`: bytes from clients, and to them.
+            measures: the last evaluation, plus `sent` and `received`: the bytes from and to the clients.
         """
         moment = self._now()
         evaluation = {name: value for name, value in measures.items() if name not in _TRAFFIC}
@@ -191,7 +191,7 @@ def rounds_table(
     """Draw a live table of a run's rounds; yields the recorder's callback.
 
     Args:
-        write: if nobody watches, it takes a line each minute.
+        write: function that receives a progress line each minute if `show` is false.
     """
     if not show:
         lines = ProgressLines(rounds, write=write)

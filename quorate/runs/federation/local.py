@@ -1,4 +1,4 @@
-"""A federated recipe with its server and clients as processes of this machine; and the resumption of any federation."""
+"""Runs a federation's server and clients as processes on this machine, and resumes any federation."""
 
 from __future__ import annotations
 
@@ -72,10 +72,14 @@ def resume_server(where: Path, progress: Progress | None = None) -> dict[str, An
     """
     facts = run_folder.read(where)
     if "rank" in facts:
-        raise RunError(f"`{where}` is of a client: the server resumes its run", "quorate federation join BUNDLE RECIPE")
+        raise RunError(
+            f"`{where}` is a client's folder: only the server can resume the run",
+            "quorate federation join BUNDLE RECIPE",
+        )
     if facts.get("identity") is None:
         raise RunError(
-            f"the server of `{where}` has never listened", "start it again: quorate federation serve RECIPE --out RUN"
+            f"the server of `{where}` never started listening",
+            "start it again: quorate federation serve RECIPE --out RUN",
         )
     data = Path(facts["data"]) if facts["data"] else None
     if "volunteers" in facts:
@@ -114,7 +118,7 @@ def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None
 
 
 def _create_keys(where: Path, size: int) -> None:
-    """Create the keys of the auditor and of its clients, unless the run has them, before any process reads them."""
+    """Create any missing keys of the auditor and the clients, before a process reads them."""
     for home in (where / _AUDITOR, *(where / "clients" / str(number) for number in range(size))):
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         load_auditor_key(home) if home.name == _AUDITOR else load_client_key(home)
@@ -148,7 +152,7 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
     """Run one process of `run_locally`.
 
     Args:
-        number: the client's, the number of clients for the server, or one more for the auditor.
+        number: which process to run: a client's number; the number of clients for the server; one more for the auditor.
         private: a folder with the identities, where the server writes its port.
     """
     recipe, facts = run_folder.recipe_of(where), run_folder.read(where)

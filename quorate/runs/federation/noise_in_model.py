@@ -1,11 +1,11 @@
-"""What the noise of differential privacy does to the model of a federation, before a run is started.
+"""Estimates, before a run starts, how the noise of differential privacy will affect a federation's model.
 
-Noise of d entries is sqrt(d) times as long as one of them. Over T steps, independent noise grows with sqrt(T), and
-updates that all have one direction with T. So the noise in the model is compared with the longest sum that the clipped
-updates can have: real ones are shorter.
+The norm of noise on d elements is sqrt(d) times the noise on one element. Over T steps, independent noise grows with
+sqrt(T), and updates that all point in one direction grow with T. So the noise in the model is compared with the largest
+norm that the sum of the clipped updates can have; real sums are smaller.
 
-For a given epsilon, noise has to grow with sqrt(T), too, if all clients take part in all rounds. So more rounds don't
-help then, but more clients do, or more examples.
+For a given epsilon, the noise must also grow with sqrt(T) if all clients take part in all rounds. More rounds don't
+help then, but more clients or more examples do.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
 _SMALL = 0.1
-"""Length of the noise, in multiples of the longest sum of updates, from which on it may cost accuracy."""
+"""The noise norm, relative to the largest possible sum of updates, above which noise may cost accuracy."""
 _LONG, _LONG_FOR_EXAMPLES = 2.0, 0.5
-"""The same from which on it costs most of it: gradients of examples differ more in direction than clients' updates."""
+"""The ratio above which noise costs most accuracy; per-example gradients vary more in direction than updates do."""
 _SAMPLES = 64  # of the gradient that shows how long updates are
 _LEAST_NOISE = 0.01  # noise multiplier that is worth accounting for as a remedy
 
 
 def effects_of_noise(recipe: Recipe, training: Training) -> list[str]:
-    """Return sentences on what each kind of noise in [privacy] does to the model; a `Problem` if it hides the updates.
+    """Describe how each kind of noise in [privacy] affects the model; as a `Problem` if it drowns the updates.
 
     Args:
-        training: with the data of all clients, or without, as on a federation's server: then noise on examples is left
-            out.
+        training: the prepared task. If it lacks the clients' data, as on a federation's server, example-level noise is
+            not described.
     """
     found = list[str]()
     if recipe.privacy.noise_multiplier:
@@ -46,6 +46,7 @@ def effects_of_noise(recipe: Recipe, training: Training) -> list[str]:
 
 
 def _on_clients(recipe: Recipe, training: Training) -> str:
+    """Compare client-level noise with the clients' updates, and suggest a remedy if it drowns them."""
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     assert settings.clip_norm is not None
     numel, clients = training.layout.parameters.numel, replies(recipe)
@@ -60,8 +61,8 @@ def _on_clients(recipe: Recipe, training: Training) -> str:
     if least / recipe.workers > _LONG:
         needed = recipe.workers * (least / recipe.workers) ** power
         return Problem(
-            f"{text}. No setting changes that with {recipe.workers} clients: to hide a whole one takes about"
-            f" {_rounded(needed)}. Protect their examples instead: `example_clip_norm = 1.0` and"
+            f"{text}. No setting changes that with {recipe.workers} clients: hiding a whole client takes about"
+            f" {_rounded(needed)} clients. Protect their examples instead: `example_clip_norm = 1.0` and"
             " `example_noise_multiplier = 1.0` in [privacy], without `clip_norm` and `noise_multiplier`",
         )
     more = ratio**power
@@ -73,44 +74,45 @@ def _on_clients(recipe: Recipe, training: Training) -> str:
 
 
 def _on_examples(recipe: Recipe, training: Training) -> str:
-    """Compare the noise of DP-SGD with the gradients of all examples; that of several clients is averaged."""
+    """Compare DP-SGD's noise, averaged over clients, with the example gradients; suggest a remedy if it drowns them."""
     program, numel = recipe.program.keywords, training.layout.parameters.numel
     sizes = [len(shard) for shard in training.shards if len(shard)]
     samples = sum(sizes) / max(1, len(sizes))
     batch, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
     summed = steps * int(program["rounds"]) * min(replies(recipe), recipe.workers)
     ratio = recipe.privacy.example_noise_multiplier * math.sqrt(numel) / (batch * math.sqrt(summed))
-    text = _compared(ratio, _LONG_FOR_EXAMPLES, "what examples teach", numel)
+    text = _compared(ratio, _LONG_FOR_EXAMPLES, "what is learned from the examples", numel)
     if ratio <= _LONG_FOR_EXAMPLES:
         return text
     more = ratio / _LONG_FOR_EXAMPLES
     return Problem(
-        f"{text}; about {_rounded(samples * more)} examples of each client, in batches of {_rounded(batch * more)},"
-        " or a model of which fewer parameters are trained, would make up for it",
+        f"{text}; about {_rounded(samples * more)} examples per client, in batches of {_rounded(batch * more)}, or a"
+        " model with fewer trained parameters, would make up for it",
     )
 
 
 def _has_data(recipe: Recipe, training: Training) -> bool:
-    """Return whether the data of all clients are here, as in a simulation."""
+    """Return whether the data of all clients are on this machine, as in a simulation."""
     return len(training.shards) == recipe.workers and not training.task.train.absent
 
 
 def _of_sum(recipe: Recipe, clients: int) -> float:
-    """Return the noise in a sum of updates, in multiples of what central noise would be."""
+    """Return the noise in a sum of `clients` updates, as a multiple of central noise."""
     settings = recipe.privacy
     return math.sqrt({"local": clients, "distributed": clients / settings.min_clients}.get(settings.noise, 1.0))
 
 
 def _compared(ratio: float, long: float, what: str, numel: int) -> str:
-    means = "hides" if ratio > long else "blurs" if ratio > _SMALL else "is small beside"
+    """Describe a ratio of noise to signal in words; above the threshold `long`, the noise hides the signal."""
+    means = "hides" if ratio > long else "blurs" if ratio > _SMALL else "is small compared with"
     return (
-        f"noise {means} {what}: in all rounds together, it is {_rounded(ratio)} times as long as their longest possible"
-        f" update, of {numel:,} parameters"
+        f"noise {means} {what}: over all rounds, its norm is {_rounded(ratio)} times that of the largest possible"
+        f" update, with {numel:,} parameters"
     )
 
 
 def _length_of_update(recipe: Recipe, training: Training) -> float:
-    """Return how far the first gradient takes a client in its local steps; infinity if that is not known."""
+    """Estimate the norm of a client's update as learning rate x local steps x first gradient; infinity if unknown."""
     program, sizes = recipe.program.keywords, [len(shard) for shard in training.shards if len(shard)]
     try:
         lr = plain_lr(program["optimizer"])
@@ -124,5 +126,5 @@ def _length_of_update(recipe: Recipe, training: Training) -> float:
 
 
 def _rounded(value: float) -> str:
-    """Return a number with two significant digits."""
+    """Format a number with two significant digits."""
     return f"{float(f'{value:.2g}'):,.10g}"

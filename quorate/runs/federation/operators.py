@@ -1,4 +1,4 @@
-"""What all servers of a federation's runs share: their ports, their operators, and the status in the run's folder."""
+"""Code shared by all federation servers: their ports, the control port for operators, and the run's status."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Ports:
     control: str | None = None
 
     def of(self, identity: ServerIdentity) -> tuple[str, str]:
-        """Return both addresses in full.
+        """Return the client address and the control address as HOST:PORT, with defaults filled in.
 
         Raises:
             RecipeError: if one is not an address.
@@ -61,7 +61,8 @@ def control_address(run: Path) -> tuple[str, Path]:
     if not (run / "run.json").exists():
         raise RunError(
             f"`{run}` is not a run folder yet",
-            "a server's begins when its clients have agreed on the columns of their tables; until then, see its log",
+            "a server creates its run folder once its clients have agreed on the columns of their tables; until then,"
+            " see its log",
         )
     facts = run_folder.read(run)
     if facts["engine"] != ENGINE or facts.get("identity") is None:
@@ -72,7 +73,7 @@ def control_address(run: Path) -> tuple[str, Path]:
 
 
 def with_registry(status: Status, where: Path, identity: ServerIdentity) -> Status:
-    """Add to a status the run's folder, and from the registry the clients' names, revocations and certificates."""
+    """Return the status with the run folder, and each client's name, revocation and certificate expiry added."""
     clients = list(status.clients)
     for number, registered in enumerate(identity.registry.clients[: len(clients)]):
         state = "revoked" if registered.state == "revoked" else clients[number].state
@@ -97,12 +98,12 @@ async def control_port(
     facts: Mapping[str, Any] = {},
     invited: bool = True,
 ) -> AsyncIterator[None]:
-    """Serve a run's operators while the context lasts, and note the port in the run's folder.
+    """Serve the operators' control port while the context lasts, and record its address in the run folder.
 
     Args:
-        end_revoked: is called again and again, to disconnect clients that have been revoked; new connections are
-            checked when they open.
-        facts: further ones for the run's folder.
+        end_revoked: function that is called periodically to disconnect revoked clients; new connections are checked
+            when they open.
+        facts: additional entries for `run.json`.
         invited: see `remind`.
     """
     _, control = ports.of(identity)

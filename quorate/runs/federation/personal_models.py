@@ -1,4 +1,4 @@
-"""Models that clients of a simulated federation have for themselves, in its run's folder."""
+"""Saves and loads the personal models of a simulated federation's clients in the run folder."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PERSONAL = "personal"
 
 
 def keep(where: Path, step: int, clients: Client, parameters: Tensor, memory: Callable[[int], Tree]) -> None:
-    """Save the state of clients whose parameters are not the server's (d,)."""
+    """Save the state of each client whose personal parameters differ from the server's `parameters` (d,)."""
     own = {}
     for client in range(clients.size):
         held = memory(client)
@@ -29,11 +29,11 @@ def keep(where: Path, step: int, clients: Client, parameters: Tensor, memory: Ca
 
 
 def of_client(run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int) -> Tensor:
-    """Return the parameters (d,) of a client.
+    """Load a client's personal parameters (d,); they are the server's if it has no personal model.
 
     Args:
         run: the run's folder.
-        parameters: the server's.
+        parameters: the server's parameters (d,).
 
     Raises:
         RunError: if there is no such client.

@@ -28,7 +28,7 @@ _EXAMPLES = {
     "text": "one text",
     "tiny_gpt": "one window of the text, not a speaker",
 }
-"""What a sample is, by the name of a built-in task."""
+"""The description of one sample, by the name of a built-in task."""
 _DERIVED = "what the task derives from the data before it trains (scales, categories, words)"
 
 
@@ -56,7 +56,7 @@ def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     if settings.noise_multiplier:
         text = "all updates of one client; a person with data at several clients is protected less"
         if settings.noise == "central" and replies(recipe) < recipe.workers:
-            text += "; it holds only against those who don't learn which clients were selected"
+            text += "; this holds only against observers who don't know which clients were selected"
         lines.append(("epsilon protects", text))
     if settings.example_noise_multiplier:
         text = f"{_describe_example(recipe, training)}; a person with several of them is protected less"
@@ -72,6 +72,7 @@ def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
 
 
 def _describe_example(recipe: Recipe, training: Training) -> str:
+    """Describe the unit that example-level privacy protects in this task, such as "one image"."""
     task = recipe.tables["task"]
     if task["name"] != "language_model":
         return _EXAMPLES.get(task["name"], "one sample of the training data")
@@ -81,7 +82,7 @@ def _describe_example(recipe: Recipe, training: Training) -> str:
 
 
 def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
-    """Return warnings of a delta that is too large, and of samples that may be copies of one example."""
+    """Return warnings about a too large delta, and about identical samples that may be copies of one example."""
     settings, data, found = recipe.privacy, training.task.train, list[str]()
     counts = {"clients": recipe.workers} if settings.noise_multiplier else {}
     if settings.example_noise_multiplier:
@@ -109,7 +110,7 @@ def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
 
 
 def scope_of_result(metrics: Mapping[str, float]) -> list[str]:
-    """Return lines on what the epsilons among the metrics of a run's result cover."""
+    """Return lines that explain what each epsilon in a run's result metrics protects, and what it does not cover."""
     units = {"epsilon": "all updates of one client", "example_epsilon": "one sample, which may be less than a person"}
     lines = [f"{name} {metrics[name]:.3g} protects {unit}" for name, unit in units.items() if metrics.get(name)]
     rest = f"numbers of samples, losses, evaluations and the other records of the run; {_DERIVED}"

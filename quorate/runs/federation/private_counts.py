@@ -1,4 +1,4 @@
-"""Counts of rows with noise, by which sites agree on the columns of their tables if DP-SGD protects each row.
+"""Noisy row counts, with which sites agree on the columns of their tables when DP-SGD protects each row.
 
 A row adds 1 to one count of each column: of its category, its range, or missing values. So it moves the counts of k
 columns by a distance of sqrt(k), and each site adds Gaussian noise of `count_noise_multiplier` times that. Three such
@@ -34,10 +34,10 @@ _UNLIKELY = 1e-10  # probability that the name of a category leaves a site that 
 
 
 def deviation(recipe: Recipe, columns: int) -> float:
-    """Return the standard deviation of a site's noise on the counts of so many columns; 0 without DP-SGD.
+    """Return the standard deviation of the noise that a site adds to the counts of `columns` columns; 0 without DP-SGD.
 
     Raises:
-        RecipeError: if noise protects clients as a whole.
+        RecipeError: if the recipe uses client-level differential privacy.
     """
     if recipe.privacy.noise_multiplier:
         raise RecipeError(
@@ -51,7 +51,7 @@ def deviation(recipe: Recipe, columns: int) -> float:
 
 
 def charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> list[Charge]:
-    """Return what clients are charged for releases of counts; nothing if they are exact, or not needed."""
+    """Return the clients' privacy charges for releasing row counts; [] if the counts are exact or not needed."""
     from quorate.tasks.columns.counting import shares
 
     task = recipe.tables["task"]
@@ -61,10 +61,11 @@ def charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> li
 
 
 def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1) -> list[SharedColumn]:
-    """Return what a site tells others about its columns; see `quorate.tasks.columns.shared.shared`.
+    """Return the description of its columns that a site shares; see `quorate.tasks.columns.shared.shared`.
 
     Args:
-        rows_per_person: at most. With noise, a category that only one person has must almost never be named.
+        rows_per_person: the largest number of rows of one person. With noise, a category that only one person has must
+            almost never be named.
     """
     from quorate.tasks.columns.shared import shared
 
@@ -73,6 +74,7 @@ def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: 
         return shared(columns, target, known)
 
     def least(count: int) -> float:
+        """Return the smallest noisy count at which a category may be named, given the number of columns."""
         return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * deviation(recipe, count)
 
     return shared(columns, target, known, least, lambda counts, count: noisy(counts, deviation(recipe, count)))

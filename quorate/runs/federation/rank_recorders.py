@@ -1,7 +1,7 @@
-"""Records of a program whose ranks belong to different organisations.
+"""Recorders for a program whose ranks belong to different organisations.
 
-Each client keeps its state on its own disk. The server records the steps of all, and the state of its own rank; rank 0
-evaluates the model, and reports the measures.
+Each client keeps its state on its own disk. The server records the steps of all ranks, and the state of its own rank;
+rank 0 evaluates the model and reports the metrics.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class ClientRecorder(NullRecorder):
     """Stores a client's checkpoints, and reports its steps to the server.
 
     Args:
-        folder: of the client's state in this run.
-        trace: of its computation.
+        folder: the folder of the client's state in this run.
+        trace: the trace of the client's computation.
     """
 
     def __init__(self, folder: Path, training: Training, trace: Trace, participation: Participation) -> None:
@@ -40,9 +40,10 @@ class ClientRecorder(NullRecorder):
         self._participation, self._start = participation, participation.start
         self._stateless, self.steps = False, 0
         self.not_measured: dict[str, str] = {}
-        """What could not be measured in the last evaluation, and why."""
+        """The metrics that the last evaluation could not compute, each with the reason."""
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Report this client's checkpoints to the server, and restore the state of the step that all ranks agree on."""
         self._stateless = not own and (rank != 0 or not shared)  # rank 0 alone keeps what all ranks share
         steps = None if self._stateless else tuple(checkpoint.steps(self._checkpoints, 1)[-_MOST_STEPS:])
         self._participation.report(Checkpoints(steps=steps))
@@ -83,13 +84,13 @@ class ClientRecorder(NullRecorder):
         self._participation.report(header)
 
     def measure(self, parameters: Tensor) -> dict[str, float]:
-        """Return the measures of parameters (d,) on this client's test data."""
+        """Evaluate parameters (d,) on this client's test data, and return the metrics."""
         measures, self.not_measured = self._training.measure(parameters)
         return measures
 
 
 class ServerRecorder:
-    """Records all ranks in a run's folder; the server's `training` of the open run is for its layout only."""
+    """Records the steps of all ranks in the server's run folder; of the run's task, only the layout is used."""
 
     def __init__(self, open_run: OpenRun, trace: Trace) -> None:
         self._open, self._trace = open_run, trace
@@ -101,11 +102,11 @@ class ServerRecorder:
 
     @property
     def saved(self) -> Sequence[int]:
-        """The steps of which there is a checkpoint."""
+        """The steps for which the server has a checkpoint."""
         return checkpoint.steps(self._folder / "checkpoints", 1)
 
     def resume(self, step: int) -> None:
-        """Begin after a step."""
+        """Start recording after `step`: load its checkpoint, and delete later checkpoints."""
         checkpoints = self._folder / "checkpoints"
         _forget_after(checkpoints, step)
         self._resumed = checkpoint.read(checkpoints, step, 1) if step else None
@@ -124,7 +125,7 @@ class ServerRecorder:
         return is_due(self._settings.evaluate, step)
 
     def measured(self, step: int, measures: Mapping[str, float]) -> None:
-        """Note an evaluation by rank 0, before it commits the step."""
+        """Store the metrics that rank 0 reports for a step, before it commits that step."""
         self._measures[step] = measures
 
     def commit(
@@ -153,7 +154,7 @@ class ServerRecorder:
 
 
 class NoRecorder(NullRecorder):
-    """The recorder of a server that relays no training."""
+    """A recorder that does nothing, for a server that only tells clients that the run has finished."""
 
     saved: Sequence[int] = ()
 
@@ -165,7 +166,7 @@ class NoRecorder(NullRecorder):
 
 
 def _forget_after(checkpoints: Path, step: int) -> None:
-    """Delete checkpoints of later steps, which may not fit the other ranks' ones."""
+    """Delete the checkpoints after `step`, which may be inconsistent with those of other ranks."""
     for later in checkpoint.steps(checkpoints, 1):
         if later > step:
             checkpoint.path_of(checkpoints, later, 0, 1).unlink()

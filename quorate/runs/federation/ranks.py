@@ -1,4 +1,4 @@
-"""Programs whose ranks exchange messages, over a federation: who has which rank, and whose data each rank knows."""
+"""Assigns ranks and data shards when a federation runs a program whose ranks exchange messages."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def ranks_of(recipe: Recipe) -> Ranks:
 
 
 def require_registered(ranks: Ranks, registry: Registry, folder: Path) -> None:
-    """Refuse a recipe for more clients than a federation has.
+    """Reject a recipe that needs more clients than are registered in the federation.
 
     Raises:
         RunError: with both numbers.
@@ -57,7 +57,7 @@ def require_registered(ranks: Ranks, registry: Registry, folder: Path) -> None:
         own = f"{ranks.clients} clients and the server" if ranks.hosted else f"{ranks.clients} clients"
         fitting = f"`workers = {known + ranks.hosted}` in the recipe, or " if known else ""
         raise RunError(
-            f"the recipe has {ranks.size} workers, {own}, but federation `{registry.federation}` has {known} clients",
+            f"the recipe has {ranks.size} workers ({own}), but federation `{registry.federation}` has {known} clients",
             f"{fitting}invite more: quorate federation invite {typed(folder)} NAME",
         )
 
@@ -77,15 +77,16 @@ def shard_of(recipe: Recipe, task: Task, part: tuple[int, int] | None) -> Tensor
 def training_of_rank(
     recipe: Recipe, task: Task, samples: Sequence[int], rank: int | None = None, own: Tensor | None = None
 ) -> Training:
-    """Return the training as one rank sees it: of the others' shards, it knows the number of samples only.
+    """Return the prepared task as one rank sees it: it knows its own shard, and only the sizes of the others.
 
     Args:
-        samples: of each rank that trains.
-        rank: whose shard is known; None for the server.
-        own: that shard.
+        samples: the number of samples of each training rank.
+        rank: the rank whose shard is known; None for the server.
+        own: the sample indices of that rank's shard.
     """
 
     def partition(data: Data, size: int, rand: Rand) -> list[Tensor]:
+        """Return this rank's shard, and placeholders of the right length for the shards of all other ranks."""
         unknown = torch.zeros(1, dtype=torch.int64)
         return [own if own is not None and each == rank else unknown.expand(samples[each]) for each in range(size)]
 

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 COEFFICIENTS = "coefficients.csv"
 _COLUMNS = ("term", "estimate", "std_error", "lower", "upper", "p_value", "variable", "category", "reference", "note")
-_RELATIVE_TO_MEDIANS = "Predicted hazards are relative to the median of each number: relative to 0, they overflow."
+_RELATIVE_TO_MEDIANS = (
+    "Predicted hazards are relative to the median of each numeric predictor: relative to 0, they overflow."
+)
 
 
 def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]) -> Tensor:
@@ -40,9 +42,9 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         family: "linear", "logistic", "poisson" or "cox".
         rows, events: the numbers of rows in the fit, and of events among them; null if that is withheld.
         converged: whether Newton's method has converged; false with complete separation.
-        coefficients: for each term, the columns of `coefficients.csv`.
+        coefficients: one entry per term, with the columns of `coefficients.csv`.
         warnings: separation, collinearity, missing values and other findings.
-        validations: by design, such as "cross_validation", the pooled measures with their 95 % intervals.
+        validations: the pooled metrics with their 95 % intervals for each design, such as "cross_validation".
     """
     recipe, schema = run.recipe, found.fit.model.problem.design.schema
     is_local = run.facts["engine"] == "simulator" or bool(run.facts.get("here"))

@@ -1,4 +1,4 @@
-"""A client's rank of a program whose ranks exchange messages, with its own data."""
+"""Runs a federation client as one rank of a message-passing program, on the client's own data."""
 
 from __future__ import annotations
 
@@ -75,20 +75,20 @@ async def run_rank(
     device: str | None = None,
     threads: int | None = None,
 ) -> dict[str, float | None]:
-    """Run a client's rank; its folder below `home` is that of a run, with the trained model.
+    """Run a client's rank of the program; its folder below `home` becomes a run folder with the trained model.
 
     Args:
-        identity: the client's, whose number is its rank.
+        identity: the client's identity; its number is its rank.
         home: a folder for the client's state; no other client may use it.
         data: the folder of data sets.
         part: (i, n): train only on shard i of n by the recipe's partition; None: on all data.
         give_up: seconds without contact with the server after which to stop, before the run has started; None: never.
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
         device: where this client's model computes, as `--device`; None: on the CPU.
-        threads: the number of PyTorch's threads; None: 1, with which a client has the bits of a simulation.
+        threads: the number of PyTorch threads; None: 1, which gives results bit-identical to a simulation.
 
     Returns:
-        The measures of the final model.
+        The metrics of the final model.
 
     Raises:
         QuorateError: if the recipe or the data has an error, the server rejects this client, or the run has ended.
@@ -96,12 +96,19 @@ async def run_rank(
     ranks_of(recipe)
     if recipe.federation.hours is not None:
         name = recipe.tables["program"]["name"]
-        raise RecipeError(f"`{name}` needs all clients until its end, not at some `hours`", "leave out `hours`")
+        raise RecipeError(
+            f"`{name}` needs all clients until it ends, so a client can't be limited to certain `hours`",
+            "leave out `hours`",
+        )
     check_options(device, threads)
     if device == "mps":
         require_mps_support(recipe)
     if device is None and recipe.processes.device != "cpu":
-        log(Problem("computing on the CPU: in a federation, each site chooses by --device, and not by [processes]"))
+        log(
+            Problem(
+                "computing on the CPU: in a federation, each site chooses its device with --device, not in [processes]"
+            )
+        )
     device, threads = resolve_device(device), threads or 1
     torch.set_num_threads(threads)
     require_settled(recipe)
@@ -140,7 +147,7 @@ def _last_is_finished(home: Path) -> bool | None:
 
 
 def _require_model(home: Path, run: str) -> None:
-    """Refuse to end without an error if a run has ended without this client.
+    """Raise an error if a run has ended without leaving this client a trained model.
 
     Raises:
         RunError: if there is no trained model of the run below `home`.

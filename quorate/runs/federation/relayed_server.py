@@ -1,6 +1,6 @@
-"""The server of a program whose ranks exchange messages: it relays them, runs the program's server, and records.
+"""The federation server for message-passing programs: it relays messages, runs the server rank, and records the run.
 
-It writes the same run folder as a simulation, but for the trained parameters, which clients alone have.
+It writes the same run folder as a simulation, except for the trained parameters, which only the clients have.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ def serve(
     progress: Progress | None = None,
     log: Log = log_to_stderr,
 ) -> dict[str, Any]:
-    """Run the server to the end of its recipe, or resume the run that the folder holds.
+    """Run the relay server until training ends, or resume the run that the folder holds.
 
     Args:
         where: the run's folder.
-        progress: is called with the steps done and the last evaluation.
-        log: is called with each event, as a line of text.
+        progress: callback that receives the completed steps and the last evaluation.
+        log: callback that receives each event as a line of text.
 
     Returns:
         The run's result; see `quorate.runs.run.simulate`.
@@ -113,21 +113,21 @@ async def run_server(
     companion: Companion | None = None,
     on_listening: Callable[[int], None] = lambda port: None,
 ) -> dict[str, Any]:
-    """Run the server to the end of its recipe, or resume the run that the folder holds.
+    """Run the relay server until training ends, or resume the run that the folder holds.
 
     Args:
         where: the run's folder.
         identity: the server's certificates, and the clients that it authenticates.
         address: HOST:PORT for clients; port 0 takes a free one.
         data: the folder of data sets; the server needs one sample, for the shapes of the model.
-        progress: is called with the steps done and the last evaluation.
-        log: is called with each event, as a line of text.
-        companion: is active while clients are served, e.g. a control port.
-        on_listening: is called with the port.
+        progress: callback that receives the completed steps and the last evaluation.
+        log: callback that receives each event as a line of text.
+        companion: factory of a context that is active while clients are served, e.g. a control port.
+        on_listening: callback that receives the port once the server listens.
 
     Returns:
-        The run's result; see `quorate.runs.run.simulate`. It holds no path of parameters, which clients have. A
-        finished run returns it when its clients are informed.
+        The run's result; see `quorate.runs.run.simulate`. It has no path of parameters, since only clients have them.
+        For an already finished run, it is returned once the clients have been notified.
 
     Raises:
         Stopped: if the run is stopped.
@@ -189,7 +189,7 @@ async def inform(
     log: Log,
     on_listening: Callable[[int], None] = lambda port: None,
 ) -> None:
-    """Inform clients that wait for a finished run, for `reconnect_grace` seconds, or until all have connected."""
+    """Tell waiting clients that the run has finished, for `reconnect_grace` seconds or until all have connected."""
     ranks, facts = ranks_of(recipe), run_folder.read(where)
     settings, prints = recipe.federation, fingerprints(recipe)
     rules = SessionRules(facts["id"], configuration(recipe), lambda kind: {}, settings, log, prints)

@@ -1,4 +1,4 @@
-"""Reminders for the operator of a federation's server: certificates that expire, and what to type."""
+"""Reminds the operator of a federation's server of expiring certificates, and of the commands that renew them."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from quorate.network.identity.expiry import Reminders
 from quorate.runs.federation.handshake import Log
 
 INTERVAL = 3600.0
-"""Seconds between two looks at the certificates."""
+"""Seconds between two checks of the certificates."""
 
 
 def remind(identity: ServerIdentity, reminders: Reminders, invited: bool, log: Log) -> None:
-    """Log which certificates expire soon, 30 and 7 days before and afterwards.
+    """Log a reminder 30 and 7 days before a certificate expires, and after it has expired.
 
     Args:
-        reminders: those that were given.
-        invited: the clients were invited, so that the operator renews certificates that they can't renew themselves.
+        reminders: the record of the reminders already given.
+        invited: whether the clients were invited, so that the operator renews certificates that they can't renew
+            themselves.
     """
     for line in _due(identity, reminders, invited):
         log(Problem(line))
@@ -29,7 +30,7 @@ def remind(identity: ServerIdentity, reminders: Reminders, invited: bool, log: L
 def _due(identity: ServerIdentity, reminders: Reminders, invited: bool) -> Iterator[str]:
     """Return the reminders that are due and were not given yet."""
     signs, folder = (identity.folder / "ca.key").exists(), typed(identity.folder)
-    where = "" if signs else "where `ca.key` is, "
+    where = "" if signs else "on the machine that has `ca.key`, "
     copied = "" if signs else ", and copy `federation.json` to this server"
     own = min((identity.cert, identity.control.cert), key=x509.expires)
     if reminders.is_new(None, expiry.due(x509.expires(own), x509.validity(own))):

@@ -1,11 +1,11 @@
-"""Rounds that a client repeats because its server continues from a backup, which is older than the client's memory.
+"""Handles rounds that a client repeats because its server resumed from a backup older than the client's state.
 
-The memory holds the last round that it includes. If an earlier one is requested, residuals of codecs begin anew, and
-personal layers stay as they are. Other algorithms with a memory, such as SCAFFOLD, need server and clients at the same
-round: the client ends, and says why.
+The client's state (its memory) records the last round that it includes. If an earlier round is requested, codec
+residuals are reset, and personal layers are kept. Other stateful algorithms, such as SCAFFOLD, need server and clients
+at the same round: the client exits with an explanation.
 
-With secure aggregation, a round may begin anew after a reply was accepted. So the memory also holds the one before
-its last round, from which the client repeats that round.
+With secure aggregation, a round may restart after a reply was accepted. So the state also contains the state from
+before its last round, from which the client repeats that round.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ _ROUND, _EARLIER = "round", "earlier"
 
 
 def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callable[[Handle], Handle]:
-    """Return a decorator of a client's function, see `ClientRuntime`, that notices repeated rounds.
+    """Return a decorator for a client's request handler (see `ClientRuntime`) that detects repeated rounds.
 
     Args:
-        algorithm: the client's.
-        log: is called with a line of text when the client repeats rounds.
+        algorithm: the client's federated algorithm.
+        log: callback that receives a line of text when the client repeats rounds.
     """
 
     def noticing(handle: Handle, memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
+        """Handle a request, rewinding the client's state if the round is repeated, and store the round in the new
+        state.
+        """
         known, last = _split(memory)
         if request.kind != "train":
             return memory, handle(known, request)[1]
@@ -42,7 +45,10 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
             known, last = _split(branch(memory, _EARLIER))
         if request.round <= last and not request.numbers.get(ATTEMPT):
             known = _before(known, algorithm, request.round, last)
-            log(f"the server continues from a backup: this client repeats the rounds {request.round + 1} to {last + 1}")
+            log(
+                f"the server has resumed from a backup: this client repeats the rounds {request.round + 1} to"
+                f" {last + 1}"
+            )
         after, reply = handle(known, request)
         if not flatten(after):
             return after, reply
@@ -53,21 +59,21 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
 
 
 def _split(memory: Tree) -> tuple[Tree, int]:
-    """Return what a client's function knows of a memory, and the last round that it includes; -1 if there is none."""
+    """Return a client's state without the round bookkeeping, and the last round that it includes (-1 if none)."""
     known = {name: each for name, each in memory.items() if name not in (_ROUND, _EARLIER)}
     return known, int(leaf(memory, _ROUND)) if _ROUND in memory else -1
 
 
 def _before(memory: Tree, algorithm: Algorithm, round: int, last: int) -> Tree:
-    """Return a memory with which earlier rounds can be repeated.
+    """Return the client's state without codec residuals, so that earlier rounds can be repeated.
 
     Raises:
-        RunError: if the algorithm can't do it.
+        RunError: if the algorithm keeps client state that must be at the same round as the server.
     """
     if branch(memory, "algorithm") and getattr(type(algorithm), "personal", None) is Averaging.personal:
         raise RunError(
             f"the server continues from a backup, at round {round + 1}, but this client has trained up to round"
             f" {last + 1}: `{registry.name_of(algorithm)}` needs both at the same round",
-            "restore the clients' folders of the same time, or begin a new run",
+            "restore the clients' folders from the same time as the backup, or begin a new run",
         ) from LookupError("no later request can succeed")
     return {name: each for name, each in memory.items() if name != "codec"}

@@ -1,4 +1,4 @@
-"""The server and the clients of a federation, for every recipe.
+"""Entry points that start a federation's server or client, for any kind of recipe.
 
 The server of a `federated` program sends requests to its clients. Other programs have ranks that exchange messages,
 which the server relays.

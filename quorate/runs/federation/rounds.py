@@ -1,7 +1,7 @@
-"""The rounds of a federation as its server records them, whatever connects it with its clients.
+"""Records a federation's rounds on its server, independently of the transport to the clients.
 
-A simulation, a server over gRPC and one on Flower differ in how requests travel. What they record, charge for privacy,
-save and compare is the same.
+A simulation, a gRPC server and a Flower server differ only in how requests are sent. They record, account for privacy,
+save and compare in the same way.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Rounds:
-    """The open records of a federation.
+    """The open records of a federation's server, with its clients and exchange.
 
     Args:
-        clients: what all clients have in common.
-        exchange: with the ledger of what clients spend of their privacy.
-        log: of the clients of each round.
+        clients: the client function, which all clients share.
+        exchange: the exchange, which charges the clients' privacy ledger.
+        log: the log of which clients took part in each round.
     """
 
     records: Records
@@ -48,11 +48,11 @@ class Rounds:
 
     @property
     def program(self) -> Program:
-        """What the server runs."""
+        """The program that the server runs."""
         return self.records.program
 
     def unpack(self, returned: Any, identity: ServerIdentity | None = None) -> Tensor:
-        """Return the parameters (d,) that the program has returned; a regression's other results are written.
+        """Extract the parameters (d,) from the program's return value; for a regression, also write its other results.
 
         Args:
             identity: The identity of a real server, which has the names of its clients.
@@ -87,7 +87,7 @@ class Rounds:
         record.add(spent)
 
     def compare(self, found: Mapping[str, Any]) -> None:
-        """Record how the model compares with those that clients would have without the federation."""
+        """Record the comparison of the federated model with the models that clients would have on their own."""
         self.records.record.add(comparison_metrics(found))
         run_folder.update(self.records.run.where, {"comparison": found})
 
@@ -105,11 +105,11 @@ def recorded_rounds(
     """Open the records of a federation's server.
 
     Args:
-        exchange: among its clients.
-        trace: of all clients and the server, which is the last machine.
-        resumed: where the run continues.
-        ledger: the folder that several runs of the same clients have in common; see `with_budget`.
-        measure: returns what else is measured of parameters (d,) in the middle of the run.
+        exchange: the exchange between the server and its clients.
+        trace: the trace of all clients and the server, which is the last machine.
+        resumed: the checkpoint from which the run continues, if any.
+        ledger: the folder of a privacy ledger that several runs of the same clients share; see `with_budget`.
+        measure: function that returns additional metrics of parameters (d,) during the run.
         more: further arguments of `RunRecorder`.
     """
     recipe, where, training = run.recipe, run.where, run.training

@@ -77,7 +77,7 @@ def serve(
     companion: Companion | None = None,
     partitioned: bool = False,
 ) -> dict[str, Any]:
-    """Run a federation's server until the end of its recipe, or a signal; see `operated_server`."""
+    """Run a federation's server until training ends or a signal arrives; see `operated_server`."""
     return run_until_signal(
         operated_server(
             recipe, identity, where, data, ports, progress, log, companion=companion, partitioned=partitioned
@@ -97,13 +97,14 @@ async def operated_server(
     companion: Companion | None = None,
     partitioned: bool = False,
 ) -> dict[str, Any]:
-    """Run a federation's server to the end of its recipe, or resume the run that the folder holds.
+    """Run a federation's server with a control port until training ends, or resume the run that the folder holds.
 
     Args:
         where: the run's folder.
-        progress: is called with the rounds done, the last evaluation, and the bytes `sent` by clients and `received`.
-        log: is called with each event, as a line of text.
-        companion: is active while clients are served, besides the control port.
+        progress: callback that receives the completed rounds, the last evaluation, and the bytes `sent` and `received`
+            by clients.
+        log: callback that receives each event as a line of text.
+        companion: factory of a context that is active while clients are served, in addition to the control port.
         partitioned: see `run_server`.
 
     Returns:
@@ -131,6 +132,7 @@ async def operated_server(
             yield
 
     def round_done(round: int, measures: dict[str, float]) -> None:
+        """Report a completed round to `progress`, with the bytes that clients have sent and received."""
         if progress is not None:
             status = running[0].status()
             progress(round, measures | {"sent": float(status.bytes_up), "received": float(status.bytes_down)})
@@ -153,7 +155,7 @@ async def operated_server(
 
 
 def _disconnect_revoked(server: FederationServer, identity: ServerIdentity) -> None:
-    """Disconnect clients that are revoked, and wait for none of them."""
+    """Disconnect revoked clients, and stop waiting for their replies."""
     clients = identity.registry.clients
     for session in server.sessions.clients[: len(clients)]:
         if clients[session.number].state == "revoked" and (session.stream is not None or not session.refused):
@@ -179,22 +181,24 @@ async def run_server(
     partitioned: bool = False,
     answer: Answer | None = None,
 ) -> dict[str, Any]:
-    """Run a federation's server to the end of its recipe, or resume the run that the folder holds.
+    """Run a federation's server until training ends, or resume the run that the folder holds.
 
     Args:
         where: the run's folder.
         identity: the server's certificates, and the clients that it authenticates.
         address: HOST:PORT for clients; port 0 takes a free one.
         data: the folder of data sets; the server needs the test data.
-        progress: is called with the rounds done and the last evaluation.
-        log: is called with each event, as a line of text.
-        companion: is active while clients are served, e.g. a control port.
-        on_listening: is called with the port.
-        partitioned: `data` are the clients' own, partitioned by the recipe, so that the server can audit replies.
-        answer: to clients that ask what is settled of the task; None: what the recipe says.
+        progress: callback that receives the completed rounds and the last evaluation.
+        log: callback that receives each event as a line of text.
+        companion: factory of a context that is active while clients are served, e.g. a control port.
+        on_listening: callback that receives the port once the server listens.
+        partitioned: whether `data` holds the clients' own data, partitioned by the recipe, so that the server can audit
+            replies.
+        answer: the answer for clients that ask for the agreed task settings; None: derive it from the recipe.
 
     Returns:
-        The run's result; see `quorate.runs.run.simulate`. A finished run returns it when its clients are informed.
+        The run's result; see `quorate.runs.run.simulate`. For an already finished run, it is returned once the clients
+        have been notified.
 
     Raises:
         Stopped: if the run is stopped.
@@ -245,7 +249,7 @@ async def run_server(
 
 
 def _known(port: int) -> None:
-    """Do nothing: the port is that of the clients' agreement."""
+    """Do nothing: the port was already reported while the clients agreed on their columns."""
 
 
 async def inform(
@@ -258,7 +262,7 @@ async def inform(
     *,
     started_again: bool = False,
 ) -> None:
-    """Inform clients of a finished run that do not know of its end; see `inform_absent_clients`."""
+    """Tell clients that missed the end of a run that it has finished; see `inform_absent_clients`."""
     rules = SessionRules(
         "", configuration(recipe), lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe)
     )
@@ -269,13 +273,13 @@ async def inform(
 
 
 def _patient(recipe: Recipe) -> Recipe:
-    """Return a recipe without the seconds that the server waits, which may change when a run is resumed."""
+    """Return the recipe without the server's timeouts, which may change when a run is resumed."""
     program = {key: each for key, each in recipe.tables["program"].items() if key not in WAITING}
     return replace(recipe, tables={**recipe.tables, "program": program})
 
 
 def measures_of(result: Mapping[str, Any]) -> dict[str, float | None]:
-    """Return the measures of a run's result that clients are informed of."""
+    """Return the metrics of a run's result that are sent to the clients: accuracy and loss."""
     return {"accuracy": result["accuracy"], "loss": result["loss"]}
 
 
@@ -298,7 +302,7 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
 
 
 async def _train_folds(run: OpenRun, server: FederationServer, names: Mapping[int, str]) -> None:
-    """Carry out the further trainings of [study] that have not ended."""
+    """Run the validation folds of [study] that have not finished yet."""
     from quorate.runs.validation.federation import FederatedFolds
 
     folds = FederatedFolds(run.recipe, run.where, names)
@@ -315,6 +319,7 @@ async def _serve(
     answer: Answer | None,
     initial: InitialParameters,
 ) -> dict[str, Any]:
+    """Serve the clients over gRPC through training, comparison and study, and return the run's result."""
     recipe, where, size, trace = run.recipe, run.where, run.size, Trace(run.size + 1)
     server: FederationServer | None = None
 

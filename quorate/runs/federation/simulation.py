@@ -42,6 +42,7 @@ def simulate(run: OpenRun) -> dict[str, Any]:
     trainer = CohortTrainer(training.gradient, recipe.is_exact(size), recipe.simulator.processes)
 
     def during(parameters: Tensor) -> Mapping[str, float]:
+        """Return the clients' comparison metrics for intermediate parameters; {} unless the recipe asks for them."""
         return comparison.metrics(parameters, simulator.memory) if recipe.comparison.during else {}
 
     exchange, progress = exchange_of(recipe, size, training), _with_bytes(run.progress, trace)
@@ -82,7 +83,7 @@ def simulate(run: OpenRun) -> dict[str, Any]:
 
 
 def _train_folds(run: OpenRun, clients: Client, train: Train) -> None:
-    """Carry out the further trainings of [study] that have not ended, each on a clock of its own."""
+    """Simulate the validation folds of [study] that have not finished yet, each on its own virtual clock."""
     from quorate.runs.validation.federation import FederatedFolds
 
     folds = FederatedFolds(run.recipe, run.where, name_local_sites(run.recipe, clients.training.task))
@@ -92,7 +93,9 @@ def _train_folds(run: OpenRun, clients: Client, train: Train) -> None:
 
 
 def exchange_of(recipe: Recipe, size: int, training: Training) -> Exchange:
-    """Return how the clients of a simulation send their updates, with noise that follows from the seed."""
+    """Build the exchange of a simulated federation, with the recipe's attack and noise that is derived from the
+    seed.
+    """
     return with_simulated_noise(recipe.attacked(recipe.exchange, size), training.rand)
 
 
@@ -100,7 +103,7 @@ def simulator_of(recipe: Recipe, clients: Client, **more: Any) -> FederationSimu
     """Return the simulator of a recipe's federation.
 
     Args:
-        clients: what all clients have in common.
+        clients: the client function, which all clients share.
         more: further arguments of the simulator.
     """
     training = clients.training
@@ -116,7 +119,7 @@ def simulator_of(recipe: Recipe, clients: Client, **more: Any) -> FederationSimu
 
 
 def _with_bytes(progress: Progress | None, trace: Trace) -> Progress | None:
-    """Report the bytes that clients have sent and received, too; the server is the last machine of the trace."""
+    """Wrap a progress callback so that it also gets the bytes that clients have sent and received, from the trace."""
     if progress is None:
         return None
 

@@ -31,7 +31,7 @@ def name_sites_in_errors(names: Mapping[int, str]) -> Iterator[None]:
 
 
 def name_local_sites(recipe: Recipe, task: Task) -> dict[int, str]:
-    """Return the name of each site that the recipe's partition gives exactly one owner of a table, by its number."""
+    """Return names by site number, for the sites to which the recipe's partition assigns exactly one data owner."""
     records, keys = task.records, task.train.key
     if records is None or keys is None or task.train.absent or recipe.tables["partition"]["name"] != "natural":
         return {}
@@ -50,7 +50,7 @@ def name_owners(recipe: Recipe, task: Task) -> dict[int, str]:
 
 
 def shorten_paths(paths: Sequence[str]) -> list[str]:
-    """Return paths without the parts that all share: `north/a.csv` beside `west/a.csv` is `north`."""
+    """Strip the parts that all paths share: `north/a.csv` and `west/a.csv` become `north` and `west`."""
     if len(paths) < 2:
         return [Path(each).stem for each in paths]
     parts = [re.split(r"([./\\])", each) for each in paths]

@@ -1,4 +1,4 @@
-"""Refuses early stopping by a measure that a federation's clients can't take, before a run begins."""
+"""Rejects, before a run begins, early stopping on a metric that a federation's clients can't compute."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from quorate.training.training import Training
 
 
 def require_client_measure(recipe: Recipe, training: Training) -> None:
-    """Refuse early stopping of a federation by a metric that its clients can't measure.
+    """Reject early stopping of a federation on a metric that its clients can't compute.
 
     Raises:
-        RecipeError: With those that they can.
+        RecipeError: Listing the metrics that they can compute.
     """
     task = training.task
     # A server without data may not know what its clients measure.

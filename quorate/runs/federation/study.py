@@ -1,4 +1,4 @@
-"""The study that follows a federation's training: the model's measures with intervals, and the cohort's description."""
+"""The study after a federation's training: the model's metrics with confidence intervals, and a cohort description."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from quorate.statistics.results import Study, read_study, write_study
 T = TypeVar("T")
 
 MAX_SIMULATED_CLIENTS = 50
-"""The largest simulation whose model is evaluated with intervals."""
+"""The largest number of simulated clients for which the model is evaluated with confidence intervals."""
 _COMMON_ROWS = (
-    "There are no figures by client, as the common test data are not like each one's own; with `held_out = 0.2` in"
-    " [program], there are."
+    "There are no results per client, because the common test data do not resemble each client's own data; set"
+    " `held_out = 0.2` in [program] to get them."
 )
 
 
@@ -55,7 +55,7 @@ def _is_described(recipe: Recipe, clients: Client) -> bool:
 async def conduct_study(
     server: Server, recipe: Recipe, clients: Client, parameters: Tensor, where: Path, names: Mapping[int, str]
 ) -> Study:
-    """Query the sites after the comparison, in which they have trained alone. What fails is missing, with a note.
+    """Query the sites for the cohort description and validations; a part that fails is left out with a note.
 
     Args:
         parameters: The trained parameters (d,).
@@ -78,6 +78,7 @@ async def conduct_study(
     )
 
     async def attempt(what: str, procedure: Procedure[T]) -> T | None:
+        """Run a statistical procedure over the sites; if it fails, add a note and return None."""
         try:
             return await rounds.run_if_possible(procedure)
         except Stopped:
@@ -149,7 +150,7 @@ def simulate_study(
     """Return the study of a simulated federation. Like the comparison, it costs no virtual time and no bytes.
 
     Args:
-        memory: Returns a client's memory after the training.
+        memory: A function that returns a client's state after training.
     """
     if not Sums.of(clients.uplink, clients.size).has_noise:
         clients = replace(clients, uplink=Exchange(), openings=None)  # masks would not change a bit of the sums
@@ -158,7 +159,7 @@ def simulate_study(
 
 
 def describe_study(where: Path, facts: Mapping[str, Any]) -> list[str]:
-    """Return the lines for the console of what `record_study` has written."""
+    """Return console lines that summarise the study that `record_study` has written."""
     lines, study = list[str](), read_study(where)
     if study is not None:
         from quorate.statistics.evaluation.text import describe
@@ -174,7 +175,7 @@ def record_study(where: Path, study: Study) -> None:
 
     Keys:
         rows, events: the numbers of held-out rows of all sites, and of events among them; null if they are withheld.
-        measures: by name, such as `auc`, the pooled `value`, and `lower` and `upper` of its 95 % interval.
+        measures: for each metric, such as `auc`, the pooled `value`, and `lower` and `upper` of its 95 % interval.
         verdicts: by the name of each site, whether the federated model is "better" or "worse" there than the site's
             own, or "can't tell".
         notes: which clients are left out, and why results are missing.

@@ -1,4 +1,4 @@
-"""A real client answers all queries of a run from the same rows, also after it has been started again."""
+"""Ensures that a real client answers all queries of a run from the same rows, even after a restart."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FILE = "rows.sha256"
 
 
 def require_same_rows(folder: Path, site: Site, with_predictors: bool) -> None:
-    """Remember a hash of a site's records in the folder of its state in a run, or compare them with it.
+    """Store a hash of a site's records on the first query, and on later ones check that they are unchanged.
 
     Args:
         with_predictors: Whether the predictors are compared, too; those of a large table are loaded for that.

@@ -73,7 +73,8 @@ def server_app(recipe: Path) -> Any:
         out = Path(str(context.run_config.get("out", ""))).expanduser()
         if not out.is_absolute():
             raise RunError(
-                f"`out` is the run's folder, an absolute path; got `{out}`", "--run-config 'out=\"/srv/runs/first\"'"
+                f"`out` must be the absolute path of the run folder; got `{out}`",
+                "--run-config 'out=\"/srv/runs/first\"'",
             )
         with use_trackers(os.environ.get(VARIABLE)):
             result = serve(out, load(recipe), grid, _data(context.run_config))
@@ -108,10 +109,10 @@ def _data(config: Mapping[str, Any]) -> Path | None:
 
 
 def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
-    """Return the client of a node.
+    """Build the Quorate client for a Flower node.
 
     Args:
-        node: its configuration; see `client_app`.
+        node: the node's configuration; see `client_app`.
 
     Raises:
         QuorateError: if the recipe, the data or the configuration has an error.
@@ -123,7 +124,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     for name, value, least in (("partition-id", number, 0), ("num-partitions", 1 if count is None else count, 1)):
         if not isinstance(value, int) or isinstance(value, bool) or value < least:
             raise RunError(
-                f"a node's `{name}` is a whole number, at least {least}; got {value!r}",
+                f"a node's `{name}` must be a whole number, at least {least}; got {value!r}",
                 '--node-config "partition-id=0 num-partitions=2"',
             )
     assert isinstance(number, int)
@@ -160,13 +161,13 @@ def serve(
     log: Callable[[str], None] = log_to_stderr,
     poll: float = 0.2,
 ) -> dict[str, Any]:
-    """Run a federation's server on a grid to the end of its recipe, or resume the run that the folder holds.
+    """Run a federation's server on a Flower grid until training ends, or resume the run that the folder holds.
 
     Args:
         where: the run's folder.
-        grid: Flower's.
+        grid: Flower's `Grid`.
         data: the folder of data sets; the server needs the test data.
-        log: is called with each event, as a line of text.
+        log: callback that receives each event as a line of text.
         poll: seconds between two polls for replies.
 
     Returns:
@@ -211,6 +212,7 @@ def _require_same_recipe(where: Path, recipe: Recipe) -> None:
 
 
 def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
+    """Run the training rounds and the comparison on a Flower grid, and return the run's result."""
     recipe, where, size, trace = run.recipe, run.where, run.size, Trace(run.size + 1)
     with closing(ServerStore(where / "federation")) as store:
         run_folder.update(where, {"id": store.run})

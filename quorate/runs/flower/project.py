@@ -52,7 +52,7 @@ def write_app(where: Path, recipe: Recipe, out: Path) -> None:
     for path in own:
         if path.is_absolute() or ".." in path.parts or not (recipe.folder / path).is_file():
             raise RunError(
-                f"the recipe names `{path}`, which is no file below `{recipe.folder}`", "put it beside the recipe"
+                f"the recipe names `{path}`, which is not a file below `{recipe.folder}`", "put it beside the recipe"
             )
     app = where / APP
     app.mkdir(parents=True, exist_ok=True)
@@ -84,7 +84,7 @@ def write_app(where: Path, recipe: Recipe, out: Path) -> None:
 
 
 def _own_files(value: Any) -> Iterator[Path]:
-    """Yield the files of the user's own components."""
+    """Yield the Python files that recipe values reference as `file.py:name`, recursively."""
     if isinstance(value, Mapping):
         for each in value.values():
             yield from _own_files(each)

@@ -61,6 +61,7 @@ def mod(codec: Codec, seed: int = 0) -> Mod:
     coding = UpdateCodec(codec, seed)
 
     def encoded(message: Any, context: Any, call_next: Callable[[Any, Any], Any]) -> Any:
+        """Call the ClientApp and, for a `train` message, encode the update in its reply."""
         if message.metadata.message_type.partition(".")[0] != "train":
             return call_next(message, context)
         _, start = arrays_of(message.content)
@@ -81,11 +82,11 @@ def strategy(
     names the node. Arrays of integers, such as batch counts, are taken from the reply of the first node.
 
     Args:
-        aggregator: receives updates (n, d), and weights (n,) by the number of samples that clients report; None: the
-            aggregation of `base`.
+        aggregator: function that receives updates (n, d) and weights (n,) from the sample counts that clients report;
+            None: the aggregation of `base`.
         base: a Strategy that selects clients, and aggregates metrics; None: Flower's FedAvg.
-        codec: of the clients' mod, if they have one.
-        seed: of the clients' mod.
+        codec: the codec of the clients' mod, if they have one.
+        seed: the seed of the clients' mod.
 
     Raises:
         RecipeError: if the codec needs collective communication.
@@ -96,7 +97,7 @@ def strategy(
 
 
 class WrappedStrategy(Strategy):  # type: ignore[misc]
-    """A Strategy around another one; see `strategy`."""
+    """A Flower Strategy that wraps another one, and adds a Quorate aggregator and codec; see `strategy`."""
 
     def __init__(self, aggregator: Aggregator | None, base: Any, coding: UpdateCodec | None) -> None:
         self._aggregator, self._base, self._coding = aggregator, base, coding
@@ -135,7 +136,7 @@ class WrappedStrategy(Strategy):  # type: ignore[misc]
         return replaced(integers, start - self._aggregator(updates, shares)), metrics
 
     def _decode(self, reply: Any) -> tuple[Tensor, float]:
-        """Return a client's parameters (d,) and its weight; the reply then holds them decoded.
+        """Decode a reply in place, validate it, and return the client's parameters (d,) and its weight.
 
         Raises:
             QuorateError: if the reply is invalid.
@@ -182,8 +183,8 @@ class UpdateCodec:
     """Applies a codec to the difference between the arrays that a client has received and those of its reply.
 
     Args:
-        codec: compresses the updates.
-        seed: of its random numbers; the same on clients and server.
+        codec: the codec that compresses the updates.
+        seed: the seed of the codec's random numbers; the same on clients and server.
 
     Raises:
         RunError: if the codec needs collective communication.
@@ -204,13 +205,13 @@ class UpdateCodec:
         return StepContext(step, node, 1, Rand(self.seed).fold("flower"))
 
     def encode(self, start: Any, content: Any, state: Any, node: int) -> None:
-        """Replace the arrays of a reply by their encoded difference to the start.
+        """Replace the arrays of a reply, in place, with their encoded difference from `start`.
 
         Args:
             start: the ArrayRecord that the client has received.
             content: the reply, a RecordDict.
             state: the RecordDict of the client's context, which holds the codec's state.
-            node: the client's.
+            node: the client's node id.
         """
         key, arrays = arrays_of(content)
         if likeness(arrays) != likeness(start):
@@ -230,12 +231,12 @@ class UpdateCodec:
         state[_STATE] = ArrayRecord({name: Array(tensor.numpy()) for name, tensor in flatten(after).items()})
 
     def decode(self, start: Any, content: Any, node: int) -> Any:
-        """Return the reply with the client's arrays, as far as the codec preserves them.
+        """Decode a reply's update, and return the reply with the client's arrays, as far as the codec preserves them.
 
         Args:
             start: the ArrayRecord that the client has received.
             content: the reply, a RecordDict.
-            node: the client's.
+            node: the client's node id.
 
         Raises:
             QuorateError: if it holds no message of the codec.
@@ -283,7 +284,7 @@ def flat(arrays: Any) -> Tensor:
 
 
 def replaced(arrays: Any, vector: Tensor) -> Any:
-    """Return an ArrayRecord with the floats of a vector (d,), in their own dtypes; see `flat`."""
+    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see `flat`."""
     offset, new = 0, dict[str, Any]()
     for name, held in sorted(_floats(arrays).items()):
         part = vector[offset : offset + held.size].numpy().astype(held.dtype).reshape(held.shape)
@@ -292,7 +293,7 @@ def replaced(arrays: Any, vector: Tensor) -> Any:
 
 
 def with_floats(arrays: Any, floats: Any) -> Any:
-    """Return an ArrayRecord with the floats of another one, which holds the same names."""
+    """Return the ArrayRecord with its float arrays replaced by those of the same name in `floats`."""
     return ArrayRecord({name: floats[name] if name in _floats(arrays) else each for name, each in arrays.items()})
 
 

@@ -46,11 +46,11 @@ class Copies(NamedTuple):
     """Memory in multiples of the trained parameters.
 
     Args:
-        in_pass: What is held when a backward pass ends, with its gradient.
-        peak: The most that is held at any time.
-        optimizer: The part of these that is the state of optimizers.
-        codec: The part that is the state of codecs, such as residuals.
-        kept: What one client of a federation keeps between its rounds.
+        in_pass: The memory held when a backward pass ends, including its gradient.
+        peak: The most memory held at any time.
+        optimizer: The part that is optimizer state.
+        codec: The part that is codec state, such as residuals.
+        kept: The state that one federated client keeps between its rounds.
     """
 
     in_pass: float
@@ -61,7 +61,7 @@ class Copies(NamedTuple):
 
 
 class CopyCounts(NamedTuple):
-    """The copies of two simulations; they grow linearly with the number of workers.
+    """The parameter copies counted in two simulations, which are extrapolated linearly in the number of workers.
 
     Args:
         sizes: The numbers of workers.
@@ -75,13 +75,13 @@ class CopyCounts(NamedTuple):
     parameters: int
 
     def of(self, workers: float) -> Copies:
-        """Return the copies of a simulation of so many workers, or of a round with so many clients."""
+        """Extrapolate the copies to a simulation with `workers` workers, or a round with that many clients."""
         share = (workers - self.sizes[0]) / (self.sizes[1] - self.sizes[0])
         return Copies(*(first + share * max(0.0, second - first) for first, second in zip(*self.copies, strict=True)))
 
 
 def count_copies(recipe: Recipe, size: int, parameters: int, training: TrainingSettings) -> CopyCounts | None:
-    """Count the copies with the fewest workers that a recipe accepts; None if it does not run with the stand-in.
+    """Count the parameter copies in two simulations with few workers; None if the recipe fails with the stand-in.
 
     Args:
         size: The number of workers of the run.
@@ -98,10 +98,10 @@ def count_copies(recipe: Recipe, size: int, parameters: int, training: TrainingS
 
 
 def count_roles(recipe: Recipe, counts: CopyCounts, cohort: int, training: TrainingSettings) -> tuple[Copies, Copies]:
-    """Return the copies in the real server of a federation, and in one real client.
+    """Count the parameter copies in a federation's real server, and in one real client.
 
     Args:
-        counts: Those of its simulation, whose sizes are used again.
+        counts: The counts of the federation's simulation, whose sizes are reused.
         cohort: The number of clients in a round.
     """
     one, servers = 4 * _LAYERS * counts.side**2, list[Copies]()
@@ -123,10 +123,10 @@ def count_roles(recipe: Recipe, counts: CopyCounts, cohort: int, training: Train
 
 
 class _StandIn(nn.Module):
-    """A model whose activations take no memory to speak of.
+    """A small stand-in model whose activations take negligible memory.
 
     Args:
-        on_pass: Is called when a backward pass ends.
+        on_pass: A callback that is called when a backward pass ends.
     """
 
     def __init__(self, side: int, on_pass: Callable[[], None]) -> None:
@@ -142,19 +142,22 @@ class _StandIn(nn.Module):
 
 
 def _weigh(tensor: Tensor, size: int) -> int:
-    """Leave out pieces of a fixed size, which don't grow with the model. No size of the stand-in is so round."""
+    """Return an allocation's size, or 0 for a multiple of 4096: a fixed-size buffer that doesn't grow with the
+    model.
+    """
     return size if size % 4096 else 0
 
 
 @contextmanager
 def _imitate(side: int, parameters: int) -> Iterator[None]:
-    """Let a stand-in take the paths of the real model, without warnings."""
+    """Make the stand-in take the size-dependent code paths of the real model, and suppress warnings."""
     with warnings.catch_warnings(), stand_in_for_larger(parameters / (_LAYERS * side**2)):
         warnings.simplefilter("ignore")
         yield
 
 
 def _prepare_stand_in(recipe: Recipe, side: int, settings: TrainingSettings, on_pass: Callable[[], None]) -> Training:
+    """Prepare a task with the stand-in model and random data."""
     x = torch.randn(2 * recipe.workers, side, generator=torch.Generator().manual_seed(0))
     data, settings = Data(x, torch.zeros_like(x)), TrainingSettings(accumulate=min(2, settings.accumulate))
     task = Task(partial(_StandIn, side, on_pass), nn.functional.mse_loss, data, data, training=settings)
@@ -164,6 +167,7 @@ def _prepare_stand_in(recipe: Recipe, side: int, settings: TrainingSettings, on_
 
 
 def _simulate(recipe: Recipe, size: int, side: int, parameters: int, settings: TrainingSettings) -> Copies:
+    """Simulate a few steps of the recipe with the stand-in model, and return the parameter copies that it held."""
     recipe, one = _shrink(recipe, size), 4 * _LAYERS * side**2
     allocations, held = Allocations(_weigh), list[float]()
     with _imitate(side, parameters), allocations:
@@ -173,7 +177,7 @@ def _simulate(recipe: Recipe, size: int, side: int, parameters: int, settings: T
 
 
 def _shrink(recipe: Recipe, size: int) -> Recipe:
-    """Return a recipe of a few steps for few workers, without what needs the real task or the real machines."""
+    """Return the recipe cut down to a few steps and workers, without settings that need the real task or machines."""
     program = dict(recipe.tables["program"])
     small = {"steps": _STEPS, "rounds": _STEPS, "cohort": size, "buffer": size, "batch": 2, "epochs": 1}
     program |= {key: value for key, value in small.items() if program.get(key) is not None}
@@ -184,7 +188,7 @@ def _shrink(recipe: Recipe, size: int) -> Recipe:
 
 
 class _StateSizes(IntervalRecorder):
-    """Notes the sizes of the states that the ranks commit, by the addresses of their tensors."""
+    """A recorder that tracks the sizes of the optimizer and codec states that ranks commit, by tensor address."""
 
     def __init__(self, recipe: Recipe) -> None:
         super().__init__(recipe.record)
@@ -208,13 +212,13 @@ class _StateSizes(IntervalRecorder):
         }
 
     def add_up(self) -> dict[str, float]:
-        """Return the bytes of each kind of state; what ranks share counts once."""
+        """Return the bytes of each kind of state; tensors that ranks share count once."""
         every = {key: size for each in self._by_rank.values() for key, size in each.items()}
         return {kind: sum(size for key, size in every.items() if key[0] == kind) for kind in _STATES.values()}
 
 
 def _play_steps(recipe: Recipe, size: int, training: Training) -> dict[str, float]:
-    """Simulate some steps, each with a synchronisation, and return the bytes of the states."""
+    """Simulate a few steps, each with a synchronisation, and return the bytes of optimizer and codec state."""
     settings: Mapping[str, Any] = dict.fromkeys(find_periods(recipe), lambda step: True)
     recorder = _StateSizes(recipe)
     batching = Batching(exact=True)
@@ -225,7 +229,7 @@ def _play_steps(recipe: Recipe, size: int, training: Training) -> dict[str, floa
 
 
 def _play_rounds(recipe: Recipe, size: int, training: Training, real: _RealRoles | None = None) -> dict[str, float]:
-    """Simulate a federation, and return the bytes that a client keeps."""
+    """Simulate a federation, and return the bytes of state that a client keeps between rounds."""
     from quorate.engines.local_training.trainer import CohortTrainer
     from quorate.federated.client import client_of
     from quorate.runs.federation.simulation import exchange_of, simulator_of
@@ -245,11 +249,11 @@ def _count_state(state: Tree) -> int:
 
 
 class _RealRoles:
-    """Tells the memory of a real server from that of a real client, in a simulation of both.
+    """Separates the memory that a real server and a real client would use, within one simulation of both.
 
     Attributes:
-        server: Follows what is allocated while no client works.
-        client: The largest values so far of the clients, in bytes.
+        server: The tracker of the allocations made while no client works.
+        client: The clients' largest values so far, in bytes.
         between: The most bytes that the server has held while a client worked.
     """
 
@@ -261,12 +265,14 @@ class _RealRoles:
         self.between = 0.0
 
     def note_pass(self) -> None:
-        """Note what a client holds when a backward pass ends."""
+        """Record the memory that the current client holds when a backward pass ends."""
         if self._own is not None:
             self.client = self.client._replace(in_pass=max(self.client.in_pass, self._given + self._own.held))
 
     def watch(self, clients: Client) -> Client:
-        """Return clients that work one by one as real ones do, and whose replies the server reads as from files."""
+        """Return instrumented clients that run one at a time like real ones, with replies that are read as if from
+        files.
+        """
         from quorate.federated import InMemoryReply
 
         class InFile(InMemoryReply):
@@ -274,6 +280,7 @@ class _RealRoles:
                 return out.copy_(self.message(name)[0][start : start + len(out)])
 
         def run(task: ClientTask) -> tuple[Tree, InMemoryReply]:
+            """Run one client's task while tracking its allocations, and return its state and reply."""
             self._own, kept = Allocations(_weigh), _count_state(task.memory)
             self._given = clients.training.initial().nbytes + task.request.bytes + kept
             self.between = max(self.between, self.server.held)

@@ -1,4 +1,4 @@
-"""What a forecast of memory consists of, and its parts that don't depend on the model."""
+"""The data classes of a memory forecast, and its parts that don't depend on the model."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Estimate(NamedTuple):
     """The peak memory of a process.
 
     Args:
-        parts: The bytes at that moment, by what they hold.
+        parts: The bytes at the peak, by category.
         processes: The number of such processes in a run.
     """
 
@@ -36,7 +36,7 @@ class Estimate(NamedTuple):
 
     @property
     def tensors(self) -> float:
-        """The bytes that the training itself takes, without Python and the data. On a GPU, they are the GPU's."""
+        """The bytes that training itself needs, without Python and the data; with a GPU, this is GPU memory."""
         return self.total - self.parts.get(PYTHON, 0.0) - self.parts.get(DATA, 0.0)
 
 
@@ -59,12 +59,12 @@ class MemoryForecast:
 
     @property
     def trainer(self) -> Estimate:
-        """The process that trains: a worker or a client."""
+        """The estimate for the process that trains: a worker or a client."""
         return self.roles.get("client") or self.roles["worker"]
 
     @property
     def one_machine(self) -> Estimate:
-        """All real processes together."""
+        """The estimate for all real processes together on one machine."""
         names = dict.fromkeys(name for each in self.roles.values() for name in each.parts)
         return Estimate(
             {name: sum(each.processes * each.parts.get(name, 0.0) for each in self.roles.values()) for name in names}
@@ -81,7 +81,7 @@ class MemoryForecast:
 
 
 def count_fixed(task: Task) -> dict[str, float]:
-    """Return the bytes that a process holds whatever the model is."""
+    """Return the bytes that a process needs regardless of the model: Python with its libraries, and the data."""
     held = [each for each in (task.train, task.test, task.validation) if each is not None and each.in_memory]
     storages = [tensor.untyped_storage() for each in held for tensor in (each.x, each.y) if not tensor.is_sparse]
     data = sum({each.data_ptr(): each.nbytes() for each in storages}.values())
@@ -89,6 +89,6 @@ def count_fixed(task: Task) -> dict[str, float]:
 
 
 def count_samples(recipe: Recipe, task: Task, shards: int) -> int:
-    """Return the number of samples in one forward pass of the training, if so many shards have the same size."""
+    """Return the number of samples in one forward pass of training, assuming `shards` shards of equal size."""
     batch, shard = recipe.tables["program"].get("batch", 32), ceil(len(task.train) / shards)
     return max(1, ceil((min(batch, shard) if isinstance(batch, int) else shard) / task.training.accumulate))

@@ -46,7 +46,7 @@ _DTYPE = 4  # bytes of an entry in `bytes_of_parameter`
 
 
 def forecast_memory(recipe: Recipe, size: int, task: Task, model: nn.Module) -> MemoryForecast:
-    """Forecast the peak memory of a run whose program is no pipeline.
+    """Forecast the peak memory of a run whose program is not a pipeline.
 
     Args:
         size: The number of workers or clients.
@@ -88,7 +88,7 @@ def forecast_loaded(recipe: Recipe, size: int, training: PreparedTask) -> Memory
 
 
 class _Run:
-    """What is known of a run's memory.
+    """Adds up the memory forecast of one run.
 
     Args:
         shards: The number of shards of the task's data; 1 at a site, which has its own data only.
@@ -101,7 +101,7 @@ class _Run:
         self._assumptions, self._omissions = list[str](), list[str]()
 
     def forecast(self) -> MemoryForecast:
-        """Return the forecast of a run whose program is no pipeline."""
+        """Return the memory forecast of a run whose program is not a pipeline."""
         size = self._size
         self._note_assumptions()
         if self._plan.federated:
@@ -115,7 +115,7 @@ class _Run:
         return self._finish(simulation, roles)
 
     def forecast_pipeline(self, training: DividedTraining) -> MemoryForecast:
-        """Return the forecast of a pipeline, by the estimate with which it is cut."""
+        """Return the memory forecast of a pipeline, from the estimates that are used to cut it into stages."""
         from quorate.runs.pipelines.division import division
 
         stages, fixed = division(self._recipe, self._size, training).stages, count_fixed(self._task)
@@ -125,15 +125,19 @@ class _Run:
         return self._finish(Estimate(fixed | {"stages": every}), {"worker": largest})
 
     def _finish(self, simulation: Estimate, roles: dict[str, Estimate]) -> MemoryForecast:
+        """Add the launcher process, the assumptions and the omissions to the estimates, and return the forecast."""
         whole = {FROZEN: self._weights.frozen, TRAINED: self._weights.trained} if self._plan.federated else {}
         fixed = count_fixed(self._task)
         roles = roles | {"launcher": Estimate(_drop_empty(fixed | whole if whole else {PYTHON: fixed[PYTHON]}))}
         return MemoryForecast(simulation, roles, tuple(self._assumptions), tuple(dict.fromkeys(self._omissions)))
 
     def _note_assumptions(self) -> None:
+        """Record what the forecast assumes and what it leaves out for this task and recipe."""
         recipe, task = self._recipe, self._task
         if not task.train.in_memory:
-            self._assumptions.append("batches are like the first, and what the data set holds itself is small")
+            self._assumptions.append(
+                "all batches are like the first, and the data set object itself needs little memory"
+            )
         if hasattr(self._model, "assume_packing"):
             self._assumptions.append("the model computes packed documents together")
         if self._weights.trained * self._size < _NEGLIGIBLE:
@@ -147,8 +151,9 @@ class _Run:
 
     @cached_property
     def _gradient(self) -> PassMemory:
+        """The traced memory of a forward and backward pass; zero if the model can't be traced."""
         if self._task.trains_itself:
-            self._omissions.append("what the task's own training function holds is not counted")
+            self._omissions.append("the memory of the task's own training function is not counted")
             return PassMemory()
         try:
             return trace_gradient(self._task, self._model, self._samples)
@@ -158,6 +163,7 @@ class _Run:
 
     @cached_property
     def _evaluation(self) -> PassMemory:
+        """The traced memory of an evaluation; zero if the model can't be traced."""
         if not self._gradient.peak and not self._task.train.absent:  # the reason is known
             return PassMemory()
         try:
@@ -168,6 +174,7 @@ class _Run:
 
     @cached_property
     def _optimizer_copies(self) -> float:
+        """The size of the optimizer's state, in multiples of the trained parameters."""
         optimizer = self._recipe.program.keywords.get("optimizer")
         if optimizer is None or self._task.trains_itself:
             return 0.0
@@ -179,24 +186,27 @@ class _Run:
 
     @cached_property
     def _counts(self) -> CopyCounts | None:
+        """The simulated counts of parameter copies; None if the model is tiny or they can't be counted."""
         if self._weights.trained * self._size < _NEGLIGIBLE:
             return None
         found = None
         if not self._task.trains_itself:
             found = count_copies(self._recipe, self._size, self._weights.entries, self._task.training)
         if found is None:
-            self._omissions.append("of the program's copies of the parameters, only a gradient a worker is counted")
+            self._omissions.append(
+                "the program's copies of the parameters are not counted, except for one gradient per worker"
+            )
         return found
 
     def _count(self, workers: int) -> Copies:
-        """Return the copies in a simulation of so many workers."""
+        """Return the parameter copies in a simulation of `workers` workers."""
         if self._counts is not None:
             return self._counts.of(workers)
         state = self._optimizer_copies
         return Copies(1 + state + workers, 1 + state + workers, optimizer=state)
 
     def _count_worker(self) -> Copies:
-        """Return the copies in a real worker, which also holds what it receives from the others."""
+        """Return the parameter copies in a real worker, including the updates that it receives from other workers."""
         own, exchange, size = self._count(1), self._recipe.exchange, self._size
         if size == 1 or not self._plan.collective or self._counts is None:
             return own
@@ -212,13 +222,14 @@ class _Run:
         return own._replace(peak=own.peak + received + decoded)
 
     def _count_share(self) -> Copies:
-        """Return the copies in a worker of `sharded_sgd`."""
-        self._omissions.append("what `sharded_sgd` gathers for a moment is not counted")
+        """Return the parameter copies in a worker of `sharded_sgd`."""
+        self._omissions.append("the tensors that `sharded_sgd` gathers temporarily are not counted")
         state, whole = self._optimizer_copies, _WHOLE[self._recipe.tables["program"]["shards"]]
         held = whole + (2 + state - whole) / self._size
         return Copies(held, held, optimizer=state / self._size)
 
     def _count_federation(self) -> tuple[Estimate, dict[str, Estimate]]:
+        """Return the memory estimates of a federation: for its simulation, and for its real server and client."""
         program, size = self._recipe.program.keywords, self._size
         cohort = min(size, int(program.get("cohort") or program.get("concurrency") or size))
         in_round = self._count(cohort)
@@ -231,12 +242,12 @@ class _Run:
             try:
                 server, client = count_roles(self._recipe, self._counts, cohort, self._task.training)
             except Exception:  # a protocol may need the clients to work together
-                self._assumptions.append("the server and a client each hold what a simulation of one client does")
+                self._assumptions.append("the server and each client need as much memory as a simulation of one client")
         roles = {"server": self._add_up(server, trains=False), "client": self._add_up(client, size)}
         return self._add_up(simulated), roles
 
     def _add_up(self, copies: Copies, processes: int = 1, *, trains: bool = True) -> Estimate:
-        """Return the largest of three moments: a backward pass, the update of the parameters, and an evaluation."""
+        """Estimate a process's peak memory as the largest of a backward pass, a parameter update and an evaluation."""
         one, evaluation = self._weights.trained, self._evaluation
         gradient = self._gradient if trains else PassMemory()
         between = copies.in_pass - trains  # without a gradient

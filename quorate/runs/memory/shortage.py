@@ -31,7 +31,7 @@ _PER_PAIR = 16  # bytes for each pair of positions and each matrix: attention th
 
 
 def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: str = "cpu") -> list[Problem]:
-    """Return a warning for each memory that a run would exceed.
+    """Return a warning for each memory limit, of the machine or its GPU, that a run would exceed.
 
     Args:
         where: What runs on this machine: "simulation", "one_machine" for all real processes, or one of the roles.
@@ -65,9 +65,9 @@ def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: st
 
 
 def list_shortages(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
-    """Return the warnings of `quorate check`: of a simulation here, else of real processes; and of [cluster].
+    """Return the memory warnings of `quorate check`: for a local simulation or else real processes, and for [cluster].
 
-    Nobody starts more than a few real processes on one machine, so that nothing is said of many.
+    Nobody starts more than a few real processes on one machine, so there is no such warning for many workers.
     """
     device = recipe.processes.device
     here = find_shortages(recipe, found, "simulation", device)
@@ -77,7 +77,7 @@ def list_shortages(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
 
 
 def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
-    """Return the memory and the rank of the machine of [cluster] that has the least; None if none states it."""
+    """Return the memory and rank of the [cluster] machine with the least memory; None if none specifies it."""
     sizes = enumerate(by_machine(recipe.cluster, recipe.workers, "memory"))
     return min(((size, rank) for rank, size in sizes if size is not None), default=None)
 
@@ -118,7 +118,7 @@ def measure_gpu(device: str) -> float | None:
 
 
 def describe_forecast(found: MemoryForecast, details: bool = False) -> list[tuple[str, str]]:
-    """Return the (label, text) lines of `quorate check`.
+    """Return the (label, text) lines of `quorate check` on a memory forecast.
 
     Args:
         details: Whether to list the parts of real processes, too, and the assumptions.
@@ -141,6 +141,7 @@ def _keep_tensors(estimate: Estimate) -> Estimate:
 
 
 def _list_parts(estimate: Estimate) -> str:
+    """Format the parts of an estimate that take at least 2% of its total, largest first."""
     parts = sorted(estimate.parts.items(), key=lambda part: -part[1])
     return ", ".join(f"{name} {units.size(size)}" for name, size in parts if size >= _SHOWN * estimate.total)
 
@@ -148,6 +149,7 @@ def _list_parts(estimate: Estimate) -> str:
 def _describe_shortage(
     recipe: Recipe, found: MemoryForecast, subject: str, needed: Estimate, available: float, limit: str, where: str
 ) -> Problem:
+    """Build the warning that a run needs more memory than is available, with hints on settings that save memory."""
     amount = f"{'at least' if found.omissions else 'about'} {units.size(needed.total)} of memory"
     savings = sorted(_list_savings(recipe, found, needed, needed.total - available, where), reverse=True)
     hints = [text for saved, text in savings if saved >= _WORTH * needed.total][:_MOST_HINTS]
@@ -158,7 +160,7 @@ def _describe_shortage(
 def _list_savings(
     recipe: Recipe, found: MemoryForecast, needed: Estimate, excess: float, where: str
 ) -> Iterator[tuple[float, str]]:
-    """Yield the settings that apply to a recipe, each after the bytes that it saves, roughly."""
+    """Yield (approximate bytes saved, hint) for each memory-saving setting that applies to the recipe."""
     parts, task, program = dict(needed.parts), recipe.tables["task"], recipe.tables["program"]
     activations, state = parts.get(estimates.ACTIVATIONS, 0.0), parts.get(estimates.OPTIMIZER, 0.0)
     of_trained = (
@@ -193,7 +195,7 @@ def _list_savings(
 
 
 def _bound_memory(recipe: Recipe, training: Training, workers: int, processes: int) -> float:
-    """Return more bytes than usual models need, from the shapes of their parameters and of one sample alone."""
+    """Return a cheap upper bound on the bytes that usual models need, from the shapes of parameters and one sample."""
     task, model = training.task, training.gradient.objective.model
     weights = count_weights(model, task.unfreeze)
     positions = task.tokens or _count_positions(training)
@@ -211,13 +213,14 @@ def _bound_memory(recipe: Recipe, training: Training, workers: int, processes: i
 
 
 def _count_positions(training: Training) -> int:
-    """Return at how many places of a sample a layer may be applied: its tokens, or its pixels."""
+    """Return the number of positions in a sample at which a layer may be applied: its tokens or its pixels."""
     data = training.task.train
     if not len(data):
         return 1
     x: Any = data.x[:1] if data.in_memory else data.take(torch.arange(1), training.rand, ("trial",))[0]
 
     def count(each: Tensor) -> int:
+        """Return the number of tokens or pixels per sample of one input tensor."""
         shape = each.shape[1:]
         if not each.is_floating_point():
             return prod(shape)

@@ -1,7 +1,7 @@
-"""What else records the steps of a run: an entry of `run.json` with the name of a file here adds its observer.
+"""Observers, which also record the steps of a run; an entry in `run.json` named after a file here enables one.
 
-A file holds `observing(recorder, where, ranks, size)`, a context manager that yields the recorder to which the ranks
-commit; it passes all calls on to the given one.
+Each file defines `observing(recorder, where, ranks, size)`, a context manager that yields the recorder to which the
+ranks commit; that recorder forwards all calls to the given one.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from quorate.runs import run_folder
 
 @contextmanager
 def observed(recorder: Recorder, where: Path, ranks: Sequence[int], size: int) -> Iterator[Recorder]:
-    """Yield a run's recorder, behind the observers that its `run.json` names.
+    """Yield a run's recorder, wrapped in the observers that its `run.json` names.
 
     Args:
         where: the run's folder.
-        ranks: that commit here: all, or that of one real worker.
+        ranks: the ranks that commit in this process: all of them, or the rank of one real worker.
     """
     facts = run_folder.read(where)
     with ExitStack() as observers:

@@ -1,4 +1,4 @@
-"""Writes down in `run.json` how a program has chosen to train, and says it, whenever that changes."""
+"""Records in `run.json`, and prints, the training strategy that a program has chosen, whenever it changes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.runs import run_folder
 
 
 class _Observer:
-    """A run's recorder, which first looks at what rank 0 commits."""
+    """Wraps a run's recorder, and watches rank 0's commits for a change of strategy."""
 
     def __init__(self, recorder: Recorder, where: Path) -> None:
         self._recorder, self._where = recorder, where
@@ -43,6 +43,7 @@ class _Observer:
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)
 
     def _note(self, step: int, way: Way) -> None:
+        """Append a new strategy to `run.json` and print it, unless a resumed run merely continues its last strategy."""
         before = [each for each in run_folder.read(self._where)[CHOICE] if each["step"] < step]
         entry = {"step": step, "way": str(way), "speedup": way.gain or None}
         if before and self._last is None and _without_forecast(before[-1]["way"]) == _without_forecast(str(way)):
@@ -52,10 +53,11 @@ class _Observer:
 
 
 def _without_forecast(way: str) -> str:
+    """Return a strategy's description without the forecast that follows the first colon or semicolon."""
     return re.split("[:;]", way)[0]
 
 
 @contextmanager
 def observing(recorder: Recorder, where: Path, ranks: Sequence[int], size: int) -> Iterator[Recorder]:
-    """Yield a recorder that also writes down the ways of a run's program; see `quorate.runs.observers`."""
+    """Yield a recorder that also records the strategies that the program chooses; see `quorate.runs.observers`."""
     yield _Observer(recorder, where) if 0 in ranks else recorder

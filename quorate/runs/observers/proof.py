@@ -1,4 +1,4 @@
-"""Records the proof of a training, beside the run's own records."""
+"""The observer that records a proof of training in addition to the run's own records."""
 
 from quorate.runs.proofs.recorder import with_proof_recording as observing
 

@@ -1,4 +1,4 @@
-"""A script's own training loop on several processes, by one `with` around the loop."""
+"""Runs a script's own training loop on several processes, through one `with` statement around the loop."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def distributed(
     accelerator: Any = None,
     **settings: Any,
 ) -> Iterator[DistributedLoop | None]:
-    """Train in the loop within, on all processes that torchrun or a framework has started.
+    """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
 
     with quorate.distributed(model, optimizer, "local_sgd", period=8):
         for x, y in loader:
@@ -45,13 +45,13 @@ def distributed(
     Args:
         model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each site.
         optimizer: The optimizer, or a list of optimizers. Each may be wrapped by a framework.
-        program: The name of a program in recipes, its table, or a function like one. "auto" chooses how often and in
-            which form workers synchronise, and prints its choice.
-        codec: A codec, its name or table in recipes, or a list of these that follow one another. A single name or table
-            of a codec with a considerable error stands for that codec inside `error_feedback`. None: no compression.
+        program: A program's name as in recipes, its table, or a program function. "auto" chooses how often and in which
+            form workers synchronise, and prints its choice.
+        codec: A codec, its name or table as in recipes, or a list of these to apply in sequence. A single name or table
+            of a codec with a considerable error is wrapped in `error_feedback`. None: no compression.
         device: "cpu" (gloo) or "cuda" (NCCL), for a new process group; None: the model's device.
-        timeout: The seconds after which a call fails that some process has not joined. A process group that exists
-            keeps its own.
+        timeout: The seconds after which a collective call fails if some process has not joined it. An existing process
+            group keeps its own timeout.
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
             `DistributedLoop.checkpoint`.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
@@ -65,7 +65,9 @@ def distributed(
     """
     chosen = LoopSettings(program, codec, settings)
     if device not in (None, "cpu", "cuda", "auto"):
-        raise QuorateError(f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out: it is the model's")
+        raise QuorateError(
+            f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out to use the model's device"
+        )
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     if not is_distributed():

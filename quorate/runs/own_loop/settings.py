@@ -25,7 +25,7 @@ IN_LOOPS = (
     *("synchronous_sgd", "local_sgd", "diloco", "auto"),
     *("hierarchical_local_sgd", "gossip", "push_sum", "easgd", "parameter_server"),
 )
-"""The programs in which each process computes one gradient after the other on the whole model, as a loop does."""
+"""The programs that can run in a user's loop: each process computes successive gradients of the whole model."""
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
 _OF_LOOP = {
@@ -33,7 +33,7 @@ _OF_LOOP = {
     "learning_rate": "use a scheduler of `torch.optim.lr_scheduler`",
 }
 _OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False)
-"""What the plans of programs read of an optimizer; the loop brings the real one."""
+"""A placeholder with the optimizer attributes that program plans read; the loop provides the real optimizer."""
 _PERIODS = ("period", "site_period")
 
 
@@ -73,22 +73,23 @@ class LoopSettings:
             self.require_runnable(2)
 
     def describe(self) -> dict[str, str]:
-        """Return texts that must be the same on all processes, by what they describe."""
+        """Return descriptions of the program, the codec and the settings, which must be equal on all processes."""
         return self._facts
 
     def require_runnable(self, size: int) -> None:
-        """Refuse settings with which the program can't run in the loops of a number of processes."""
+        """Reject settings with which the program can't run in user loops on `size` processes."""
         if self._name:
             plan = plan_of(self.program, size, exchange=self.exchange)
             if plan.trainers != size or plan.nondeterministic:
                 raise RecipeError(
-                    f"this `{self._name}` is asynchronous or has ranks that don't train, unlike a loop",
-                    "leave them at their defaults, or run it by a recipe, with `quorate.run`",
+                    f"with these settings, `{self._name}` is asynchronous or has ranks that don't train, so it can't"
+                    " run in your own loop",
+                    "leave these settings at their defaults, or run the program from a recipe with `quorate.run`",
                 )
 
 
 def _describe(value: Any) -> str:
-    """Return a text that is equal on processes with equal arguments: without the addresses of objects."""
+    """Return a text for a value that is equal on all processes with equal arguments, without object addresses."""
     if isinstance(value, Mapping):
         return str({key: _describe(each) for key, each in sorted(value.items())})
     if isinstance(value, list | tuple):
@@ -100,17 +101,19 @@ def _describe(value: Any) -> str:
 
 
 def _to_table(value: Any) -> Any:
+    """Convert a component's name or table to a table (a dict with `name`)."""
     return {"name": value} if isinstance(value, str) else dict(value)
 
 
 def _is_table(value: Any) -> bool:
-    """Return whether a value describes a part, and is not the part itself."""
+    """Return whether a value describes a component by names or tables, rather than being the component itself."""
     if isinstance(value, list | tuple):
         return all(isinstance(each, str | Mapping) for each in value)
     return isinstance(value, str | Mapping)
 
 
 def _to_tables(value: Any) -> list[dict[str, Any]]:
+    """Convert a component's name or table, or a list of these, to a list of tables."""
     return [
         _to_table(each) for each in (value if isinstance(value, Sequence) and not isinstance(value, str) else [value])
     ]
@@ -143,7 +146,7 @@ def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
 
 
 def _build_part(kind: str, value: Any) -> Any:
-    """Return a part that a program takes as an argument, from its name, its table, or the part itself."""
+    """Build a component that a program takes as an argument, from its name, its table, or the component itself."""
     if kind in _PERIODS and isinstance(value, int | float):
         if isinstance(value, bool | float) or value < 1:
             raise RecipeError(f"`{kind}` is a whole number of steps, at least 1; got {value!r}", f"{kind}=8")

@@ -1,4 +1,4 @@
-"""Pipelines before they run: the time of a step on the described machines, and what a recipe leaves open."""
+"""Plans pipelines before they run: forecasts the step time on the described machines, and resolves open settings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def is_pipeline(recipe: Recipe) -> bool:
 
 
 def changed(recipe: Recipe, **tables: Mapping[str, Any]) -> Recipe:
-    """Return a recipe with other settings in some of its tables; a new `name` replaces a table."""
+    """Return the recipe with settings of some tables overridden; a table with a `name` replaces the old table."""
     made = {
         kind: dict(table) if "name" in table else {**recipe.tables[kind], **table} for kind, table in tables.items()
     }

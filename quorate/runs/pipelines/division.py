@@ -19,12 +19,12 @@ class Stage:
     """A stage of a pipeline.
 
     Args:
-        ranks: that hold it, one in each copy.
-        parts: of the model, by their numbers.
-        units: names of its units, by part.
-        parameters: their number.
+        ranks: the ranks that hold this stage, one in each model replica.
+        parts: the indices of the model parts on this stage.
+        units: the names of the units in each of these parts.
+        parameters: the number of parameters.
         memory: bytes that training takes on each machine.
-        available: bytes that the smallest of the machines has; None: not known.
+        available: bytes of memory on the smallest of its machines; None: not known.
     """
 
     ranks: Sequence[int]
@@ -42,13 +42,13 @@ class Stage:
 
 @dataclass(frozen=True)
 class Division:
-    """A model on the stages of a pipeline.
+    """The assignment of a model's parts to the stages of a pipeline.
 
     Args:
-        actions: of each stage in a step.
+        actions: each stage's actions in one step.
         holders: the stage of each part.
         units: names of the units of each part.
-        samples: in a micro-batch.
+        samples: the number of samples in a micro-batch.
     """
 
     stages: Sequence[Stage]
@@ -60,10 +60,10 @@ class Division:
 
 
 def division(recipe: Recipe, size: int, training: DividedTraining) -> Division:
-    """Divide a model as a run of so many workers will.
+    """Split a model into pipeline stages exactly as a run with `size` workers will.
 
     Raises:
-        RecipeError: if it can't be divided, or the schedule not be used for so many micro-batches.
+        RecipeError: if it can't be split, or the schedule does not support the number of micro-batches.
     """
     settings = recipe.program.keywords
     schedule, mesh, micro_batches = settings["schedule"], settings["mesh"], settings["micro_batches"]

@@ -1,7 +1,7 @@
-"""The time of a pipeline's step, forecast on the simulator's virtual clock: its schedule and messages without a model.
+"""Forecasts a pipeline's step time by simulating its schedule and messages, without a model, on a virtual clock.
 
-Each stage is one machine: of several copies, the slowest. Their exchange is charged with the time of its collective,
-and evaluations are not counted.
+Each stage is one machine: the slowest of its replicas. The exchange between replicas is charged with the time of its
+collective, and evaluations are not counted.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from quorate.training.pass_times import UnitTimes
 
 _STEPS = 4  # of which the first does not count: in it, the pipeline fills
 _SHARES = {Kind.FORWARD: 1 / 3, Kind.BACKWARD: 2 / 3, Kind.INPUT_GRADIENT: 1 / 3, Kind.WEIGHT_GRADIENT: 1 / 3}
-"""Of the time of a gradient, as a simulation charges them."""
+"""The fraction of a gradient's time that a simulation charges for each kind of action."""
 
 
 @dataclass(frozen=True)
 class Forecast:
-    """A pipeline's step.
+    """The forecast of one pipeline step.
 
     Args:
-        seconds: between the ends of two steps.
-        busy: seconds of computing of each stage.
-        between_stages: bytes that the workers of a copy send.
-        between_copies: bytes that all workers send to other copies.
+        seconds: the time between the ends of two steps.
+        busy: each stage's compute seconds.
+        between_stages: bytes that the workers of one model replica send to each other.
+        between_copies: bytes that all workers send to other model replicas.
     """
 
     seconds: float
@@ -48,7 +48,7 @@ class Forecast:
 
     @property
     def idle(self) -> float:
-        """The share of the step in which the machines of a copy compute nothing, in the mean."""
+        """The mean fraction of a step during which a stage computes nothing."""
         return max(0.0, 1 - sum(self.busy) / len(self.busy) / self.seconds) if self.seconds else 0.0
 
 
@@ -59,7 +59,8 @@ def forecast(
 
     Args:
         size: number of workers.
-        times: of the units on the first machine; None: computing takes the time that a simulation charges.
+        times: the times of the model's units, measured on the first machine; None: use the times that a simulation
+            charges.
 
     Raises:
         RecipeError: see `division`.
@@ -89,7 +90,7 @@ def forecast(
 
 
 def forecast_energy(recipe: Recipe, size: int, found: Forecast, steps: int) -> Energy:
-    """Forecast the energy of a run of so many steps; all workers count as sending alike."""
+    """Forecast the energy of a pipeline run of `steps` steps, assuming that all workers send equally many bytes."""
     computing = [0.0] * size
     for stage, busy in zip(found.division.stages, found.busy, strict=True):
         for rank in stage.ranks:
@@ -103,7 +104,9 @@ def forecast_energy(recipe: Recipe, size: int, found: Forecast, steps: int) -> E
 def forecast_evaluation(
     recipe: Recipe, size: int, training: DividedTraining, found: Forecast, times: Mapping[str, UnitTimes] | None = None
 ) -> tuple[float, float]:
-    """Forecast the seconds and bytes of an evaluation: the test data pass the first copy's stages in turn."""
+    """Forecast the seconds and bytes of an evaluation, in which the test data pass through the first replica's
+    stages.
+    """
     samples, division = len(training.task.test), found.division
     lasts, outputs = _times(recipe, size, training, division, times), _outputs(recipe, training, division)
     cluster = _one_copy(recipe.cluster, [stage.ranks for stage in division.stages])
@@ -121,7 +124,7 @@ def forecast_evaluation(
 def _times(
     recipe: Recipe, size: int, training: DividedTraining, found: Division, times: Mapping[str, UnitTimes] | None
 ) -> Callable[[Action], float]:
-    """Return a function that returns the seconds of an action."""
+    """Return a function that gives the seconds of a pipeline action, from measured or from modelled times."""
     speeds = machine_speeds(recipe.cluster, size, Rand(recipe.seed))
     slowest = [max(speeds[rank] for rank in stage.ranks) for stage in found.stages]
     work = [max(sum(training.costs[unit] for unit in its), 1e-9) for its in found.units]
@@ -143,7 +146,7 @@ def _times(
 
 
 def _outputs(recipe: Recipe, training: DividedTraining, found: Division) -> list[float]:
-    """Return the bytes that each part's output takes on the way."""
+    """Return the bytes in which each part's output for one micro-batch is sent, after the activation codec."""
     like = dict(zip(training.units, training.outputs_like(1), strict=True))
     outputs = [like[its[-1]] for its in found.units]
     codec = recipe.program.keywords["activation_codec"]
@@ -152,7 +155,7 @@ def _outputs(recipe: Recipe, training: DividedTraining, found: Division) -> list
 
 
 def _ties(training: DividedTraining, found: Division, exact: bool) -> list[Tie]:
-    """Return the parameters that two parts use."""
+    """Return the tied parameters that two different model parts share."""
     part_of = {unit: part for part, its in enumerate(found.units) for unit in its}
     shapes, ties = {name.removeprefix("model."): shape for name, shape, _ in training.layout.places}, []
     for alias, name in training.tied.items():
@@ -163,7 +166,7 @@ def _ties(training: DividedTraining, found: Division, exact: bool) -> list[Tie]:
 
 
 def _exchange(recipe: Recipe, size: int, copies: int, parameters: int) -> tuple[float, float]:
-    """Return the seconds in which the copies of a stage exchange an update, and the bytes that they send."""
+    """Return the seconds and bytes that the replicas of a stage need to exchange one update."""
     if copies == 1 or not parameters:
         return 0.0, 0.0
     exchange = recipe.exchange
@@ -177,7 +180,7 @@ def _exchange(recipe: Recipe, size: int, copies: int, parameters: int) -> tuple[
 
 
 def _one_copy(cluster: Cluster, ranks: Sequence[Sequence[int]]) -> Cluster:
-    """Return a cluster with one machine for each stage, whose links are as slow as the slowest of its copies."""
+    """Return a cluster with one machine per stage, whose links are as slow as the stage's slowest replica."""
     nodes = [
         Exceptional(
             ranks=(stage,),

@@ -1,4 +1,4 @@
-"""Refuses pipelines whose stages don't fit into the machines' memory, and finds a change with which they do."""
+"""Rejects pipelines whose stages don't fit into the machines' memory, and finds a change that makes them fit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.training.divided_training import DividedTraining
 
 
 def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None:
-    """Refuse a model that does not fit into the machines' memory, where [cluster] has it.
+    """Reject a pipeline whose stages don't fit into the machines' memory, if [cluster] specifies it.
 
     Raises:
         TooLargeError: with a change that makes it fit, if there is one.
@@ -36,7 +36,7 @@ def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None
 
 
 def _what_fits(recipe: Recipe, size: int, training: DividedTraining) -> str | None:
-    """Return the first change with which each stage fits; None if none does, or memory is not limited."""
+    """Return a hint with the first change that makes every stage fit; None if none does, or memory is unlimited."""
     if not any(recipe.cluster.of(rank, "memory") for rank in range(size)):
         return None
     for candidate, workers, hint in _variants(recipe, size, len(training.units)):
@@ -49,10 +49,10 @@ def _what_fits(recipe: Recipe, size: int, training: DividedTraining) -> str | No
 
 
 def _variants(recipe: Recipe, size: int, most: int) -> Iterator[tuple[Recipe, int, str]]:
-    """Yield changes that take less memory, each with the number of workers and what to write.
+    """Yield recipe variants that need less memory, each as (recipe, number of workers, hint for the user).
 
     Args:
-        most: stages.
+        most: the largest possible number of stages.
     """
     program, mesh = recipe.tables["program"], recipe.program.keywords["mesh"]
     others = [(recipe, list[str]())]

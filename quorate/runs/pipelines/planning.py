@@ -1,8 +1,8 @@
-"""What a pipeline's recipe leaves open is decided once, before the run: the number of micro-batches, a measured cut.
+"""Resolves a pipeline recipe's open settings once, before the run: the number of micro-batches, and a measured cut.
 
-The run's folder holds the recipe with these decisions, so that all ranks use the same ones, also after an interruption,
-and `run.json` the times behind them. A simulation decides by the machines of its cluster; real processes measure the
-model's units on the first machine, and scale their times to the others by `seconds_per_sample`.
+The run folder holds the recipe with these decisions, so that all ranks use the same ones, also after an interruption;
+`run.json` holds the times that they are based on. A simulation decides from the machines of its cluster; real processes
+measure the model's units on the first machine, and scale these times to the others by `seconds_per_sample`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from quorate.training.divided_training import DividedTraining
 from quorate.training.pass_times import PassTime, UnitTimes, measured_times
 
 KEY = "pipeline"
-"""Where run.json holds the decisions."""
+"""The key of the decisions in run.json."""
 _MOST_FOR_A_STAGE = 32  # micro-batches; with more, a step is at most 3 % shorter
 
 
 def decided(recipe: Recipe, size: int, training: object, *, simulated: bool) -> tuple[Recipe, dict[str, Any]]:
-    """Decide what a recipe leaves open, and check that the model fits into the machines' memory.
+    """Resolve a pipeline recipe's open settings, and check that the model fits into the machines' memory.
 
     Returns:
-        The recipe with the decisions, and entries of run.json; other programs' recipes as they are, and {}.
+        The recipe with the decisions, and entries of run.json. For other programs, the unchanged recipe and {}.
 
     Raises:
         RecipeError: if the model can't be divided.
@@ -60,7 +60,7 @@ def decided(recipe: Recipe, size: int, training: object, *, simulated: bool) -> 
 
 
 def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
-    """Return the measured times of units in the entries of `decided`; None if there are none."""
+    """Return the measured times of the model's units from the run.json entries of `decided`; None if absent."""
     times = facts.get(KEY, {}).get("unit_seconds")
     return (
         None if times is None else {name: UnitTimes(*(PassTime(*each) for each in its)) for name, its in times.items()}
@@ -79,7 +79,7 @@ def _measured(recipe: Recipe, training: DividedTraining, threads: int) -> dict[s
 def _with_micro_batches(
     recipe: Recipe, size: int, training: DividedTraining, times: Mapping[str, UnitTimes] | None
 ) -> Recipe:
-    """Return a recipe with the number of micro-batches of the fastest step, the smallest of equally good ones."""
+    """Return the recipe with the number of micro-batches that gives the fastest step; the smallest in case of a tie."""
     best, least, problem = None, float("inf"), RecipeError("no number of micro-batches is possible")
     for count in _candidates(recipe.tables["program"]["batch"], size // recipe.plan(size).trainers):
         candidate = changed(recipe, program={"micro_batches": count})
@@ -99,14 +99,14 @@ def _with_micro_batches(
 
 
 def _candidates(batch: int, stages: int) -> list[int]:
-    """Return the divisors of a batch, and multiples of the stages, which some schedules need."""
+    """Return the micro-batch counts to try: divisors of the batch, and multiples of the number of stages."""
     most = min(batch, _MOST_FOR_A_STAGE * stages)
     multiples = {stages * 2**power for power in range(most.bit_length()) if stages * 2**power <= most}
     return sorted({count for count in range(1, most + 1) if batch % count == 0} | multiples)
 
 
 def _with_measured_cut(recipe: Recipe, size: int, training: DividedTraining, times: Mapping[str, UnitTimes]) -> Recipe:
-    """Return a recipe whose cut is that by the measured times of units."""
+    """Return the recipe with a fixed cut that is computed from the measured times of the model's units."""
     before = division(recipe, size, training)
     work = {name: sum(each.seconds(before.samples) for each in passes) for name, passes in times.items()}
     counts = recipe.program.keywords["cut"](unit_costs(training, work), before.holders)

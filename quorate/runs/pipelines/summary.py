@@ -1,4 +1,4 @@
-"""A pipeline in words, as `quorate check` prints it: its stages, the time of a step, and what would be faster."""
+"""Describes a pipeline for `quorate check`: its stages, the time of a step, and settings that would be faster."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _span(names: Sequence[str]) -> str:
 def _alternatives(
     recipe: Recipe, training: DividedTraining, found: Forecast, forecast_of: Callable[[Recipe], Forecast]
 ) -> tuple[list[str], list[str]]:
-    """Return the seconds by other schedules, and hints at clearly faster settings."""
+    """Return texts with the step time under each other schedule, and hints on clearly faster settings."""
     seconds, hints = dict[str, float](), list[str]()
     for name in registry.names("schedule"):
         if name != recipe.tables["schedule"]["name"]:
@@ -99,7 +99,7 @@ def _alternatives(
 
 
 def _order(recipe: Recipe, training: DividedTraining, found: Forecast) -> list[int] | None:
-    """Return a better order of a copy's machines for a cut that balances them, if there may be one."""
+    """Return a better order of a replica's machines for a balanced cut; None if there is none to try."""
     stages = len(found.division.stages)
     if len(found.division.units) > stages or recipe.tables["mesh"].get("order"):
         return None
@@ -117,7 +117,7 @@ def _seconds(recipe: Recipe, forecast_of: Callable[[Recipe], Forecast]) -> float
 
 
 def slowest_links(recipe: Recipe) -> Cluster:
-    """Return equal machines with the slowest links of a recipe's cluster, between which copies exchange updates."""
+    """Return a uniform cluster with the slowest links of the recipe's, to model the exchange between replicas."""
     cluster, ranks = recipe.cluster, range(recipe.workers)
     links = {name: min(cluster.of(rank, name) for rank in ranks) for name in ("uplink", "downlink")}
     latency = max(cluster.of(rank, "latency") for rank in ranks)

@@ -14,7 +14,9 @@ from quorate.training.prepared import PreparedTask
 
 
 def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | None:
-    """Forecast a run from the time of a step; None for other programs, and if workers divide each layer."""
+    """Forecast a whole pipeline run from its step time; None for other programs, or if layers are split across
+    workers.
+    """
     if not is_pipeline(recipe) or not isinstance(training, DividedTraining):
         return None
     recipe, facts = decided(recipe, size, training, simulated=True)

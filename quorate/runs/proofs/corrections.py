@@ -1,4 +1,4 @@
-"""Results that were corrected after version 0.3, so that an honest proof of such a version can't be recomputed."""
+"""Explains why an honest proof from version 0.3 or earlier may fail: some results have been corrected since."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 _UNCHANGED_TASKS = ("cifar10", "digits", "digits_cnn", "logistic_regression", "mnist", "svm")
-"""Tasks whose data, model and loss no correction concerns."""
+"""Tasks whose data, model and loss are not affected by any correction."""
 
 
 def explain_correction(recipe: Recipe, size: int, training: PreparedTask) -> str | None:
@@ -21,18 +21,21 @@ def explain_correction(recipe: Recipe, size: int, training: PreparedTask) -> str
     if not recipe.is_exact(size):
         return f"versions up to 0.3 computed {size} simulated workers at once, with other rounding; record it again"
     if (correction := _find_correction(training)) is not None:
-        return f"versions up to 0.3 {correction}, which was corrected since; verify the proof with its version"
+        return (
+            f"versions up to 0.3 {correction}, which has since been corrected; verify the proof with the version that"
+            " recorded it"
+        )
     has_own_code = ".py:" in json.dumps(dict(recipe.tables), default=str)
     if recipe.tables["task"]["name"] in _UNCHANGED_TASKS and not has_own_code:
         return None
     return (
-        'the proof is of a version up to 0.3, and results of such trainings were corrected since (see "Changes results"'
-        " in the changelog); verify it with its version"
+        'the proof comes from a version up to 0.3, and the results of such runs have since been corrected (see "Changes'
+        ' results" in the changelog); verify it with the version that recorded it'
     )
 
 
 def _find_correction(training: PreparedTask) -> str | None:
-    """Return a correction that is known to concern a training."""
+    """Describe the old behaviour, since corrected, that is known to affect this task; None if there is none."""
     if not isinstance(training, Training):
         return None
     if training.loss_weights.vary:

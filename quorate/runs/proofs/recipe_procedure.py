@@ -1,6 +1,6 @@
-"""A recipe as a reproducible training: any program with all its workers, replayed on the simulator.
+"""Makes a recipe a reproducible training procedure: any program with all its workers, replayed on the simulator.
 
-A run on real processes gives the same bits as the simulator, so that both can be verified here.
+A run on real processes is bit-identical to the simulation, so both can be verified here.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SHARED, _OWN = "shared", "own"
 _PARAMETERS = "parameters"
 _PART_OF_MODEL = re.compile(rf"^{REST}(?={_OWN}\.\d+\.(part|shares)(\.|$))")  # weights of a divided model
 _CHANGING_MEMBERS = (  # problem and hint
-    "workers leave or join at times of the clock",
+    "workers leave or join at given clock times",
     "leave out the events `crash`, `join` and `cut` in [cluster]",
 )
 _NOT_DECLARED = ("availability",)
@@ -56,21 +56,21 @@ _NOT_IN_0_1 = [*_NOT_IN_0_2, ("cifar10", "normalization", "group")]
 
 
 class RecipeProcedure:
-    """The training of a recipe, as a `Procedure`.
+    """A recipe's training run as a `Procedure`, which proofs of training record and replay.
 
     Args:
-        recipe: the recipe; its seed has no effect, because that of the proof is used.
+        recipe: the recipe; its seed has no effect, because the proof's seed is used.
         size: number of workers.
         data: the folder of data sets.
 
     Raises:
-        RecipeError: if the recipe's training is not reproducible, with a setting that is.
+        RecipeError: if the recipe's training is not reproducible; the hint names a setting that is.
     """
 
     old_rules = False
     """Whether it trains as versions 0.1 and 0.2 did; see `quorate.runs.run_folder.has_old_rules`."""
     rules = "those of versions 0.1 and 0.2"
-    """The description of its rules, if they are those of an earlier version."""
+    """The description of the training rules, for the case that they are those of an earlier version."""
     _omitted: Sequence[tuple[str, str, Any]] = ()
 
     def __init__(self, recipe: Recipe, size: int, data: Path | None) -> None:
@@ -82,7 +82,9 @@ class RecipeProcedure:
             )
         name, period = recipe.tables["program"]["name"], recipe.program.keywords.get("period")
         if recipe.epochs is not None:
-            raise RecipeError("a proof needs a number of steps, not of epochs", "`steps` for `epochs` in [program]")
+            raise RecipeError(
+                "a proof needs a number of steps, not of epochs", "`steps` instead of `epochs` in [program]"
+            )
         if steps is None or name == "sparse_server":
             raise RecipeError(f"the program `{name}` does not support proofs", 'name = "synchronous_sgd" in [program]')
         if plan.nondeterministic or (period is not None and "control" in stateful(period).needs):
@@ -112,7 +114,7 @@ class RecipeProcedure:
         """The names in the shared state that depend on secrets, and are left out of the proof."""
 
     def require_recordable(self, rand: Rand) -> None:
-        """Refuse a training whose honest proof would not be accepted, before it begins.
+        """Reject, before training begins, a run whose honest proof would not be accepted.
 
         Raises:
             RecipeError: with the setting to change.
@@ -152,7 +154,7 @@ class RecipeProcedure:
             raise RecipeError(f"this training can't be proven: {_CHANGING_MEMBERS[0]}", _CHANGING_MEMBERS[1])
         if digest_of_state(end) != digest_of_state(window.state):
             raise RecipeError(
-                "this training can't be proven: its first steps give other bits when repeated from a checkpoint",
+                "this training can't be proven: its first steps are not bit-identical when repeated from a checkpoint",
                 "a task and a program that keep all their state in checkpoints, and draw from the run's seed only",
             )
 
@@ -178,10 +180,13 @@ class RecipeProcedure:
         return {"workers": self._size, "cluster": cluster, **tables}
 
     def _omit(self, table: dict[str, Any]) -> dict[str, Any]:
+        """Return a table without the default settings that the earlier version did not declare."""
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
     def choose_splits(self, job: Job) -> RecipeProcedure:
-        """Return this training with a table split as before stratified splits, if only that gives the job's data."""
+        """Return this procedure, or a variant with the old unstratified table split if only that matches the job's
+        data.
+        """
         if self._recipe.tables["task"]["name"] != "table" or data_root(self.data).hex() == job.data:
             return self
         old = RecipeProcedure(replace(self._recipe, old_splits=True), self._size, self._data)
@@ -189,7 +194,9 @@ class RecipeProcedure:
         return old if data_root(old.data).hex() == job.data else self
 
     def choose_reading(self, job: Job) -> RecipeProcedure:
-        """Return this training with files read as versions up to 0.3 read them, if only that gives the job's data."""
+        """Return this procedure, or a variant that reads files as versions up to 0.3 did, if only that matches the
+        job.
+        """
         if data_root(self.data).hex() == job.data:
             return self
         old = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
@@ -197,7 +204,9 @@ class RecipeProcedure:
         return old if data_root(old.data).hex() == job.data else self
 
     def candidates(self, job: Job) -> list[RecipeProcedure]:
-        """Return this training by the rules of each version that may have made a job, the current rules first."""
+        """Return this procedure under the rules of each version that may have created the job, the current rules
+        first.
+        """
         of_0_3 = self
         if self._recipe.tables["aggregator"]["name"] == "fltrust":
             of_0_3 = RecipeProcedure(replace(self._recipe, old_reading=True), self._size, self._data)
@@ -224,17 +233,17 @@ class RecipeProcedure:
         return explain_correction(self._recipe, self._size, self.training(claim.job.rand))
 
     def explain_other_model(self) -> str | None:
-        """Return why an honest worker may deliver another model than that of the last step; None if it can't."""
+        """Return why an honest worker may deliver a model other than the last step's; None if that can't happen."""
         if self._recipe.early_stopping.metric is None:
             return None
         return "[early_stopping] delivers the best model, but only the last one is proven; agree on a recipe without it"
 
     def rename_weights(self, state: State) -> State:
-        """Return a state with the parts of a divided model under "weights/"; commitments have them under "rest/"."""
+        """Return the state with the parts of a split model under "weights/"; commitments have them under "rest/"."""
         return {_PART_OF_MODEL.sub(WEIGHTS, name): each for name, each in state.items()}
 
     def training(self, rand: Rand) -> Training:
-        """Return the prepared task with a proof's random stream."""
+        """Return the task prepared with the proof's random stream; it is cached."""
         if self._training is None or self._training[0] != rand:
             training = replace(self._recipe, seed=rand.seed).training(self._size, self._data, divided=True)
             assert isinstance(training, Training)
@@ -265,7 +274,9 @@ class RecipeProcedure:
         return views | training.untrained(parameters)
 
     def untrained(self, rand: Rand) -> Set[str]:
-        """Return the names in `model_at` of what training does not change; runs of version 0.1 don't store them."""
+        """Return the names of the tensors in `model_at` that training does not change; version 0.1 did not store
+        them.
+        """
         if self._recipe.plan(self._size).divided:
             return frozenset()
         training = self.training(rand)
@@ -288,16 +299,16 @@ class RecipeProcedure:
 
 
 def drawn(first: int, last: int, rand: Rand) -> bytes:
-    """Return a digest of the random choices in some steps, which all follow from the seed."""
+    """Return a digest that identifies the random choices of steps `first` to `last`, which follow from the seed."""
     return digest_of_json([rand.seed, first, last])
 
 
 class ReplayEnded(Exception):
-    """The window of a replay has ended."""
+    """Raised to stop the simulation when a replay has reached its last step."""
 
 
 class StateCollector:
-    """Merges the states of all workers at a step; copies, because programs update their state in place.
+    """Merges the states of all workers at a step; it copies them, because programs update their state in place.
 
     Args:
         count: number of workers that report their state here.
@@ -312,7 +323,7 @@ class StateCollector:
         self._partial: dict[int, tuple[dict[str, Tensor], set[int]]] = {}
 
     def add(self, step: int, rank: int, shared: Tree, own: Tree) -> None:
-        """Add a worker's state; the shared state is that of the first worker."""
+        """Add a worker's state for a step; the shared state is taken from the first worker that reports."""
         state, ranks = self._partial.setdefault(step, ({}, set()))
         if not ranks:
             state |= _named(_SHARED, {name: each for name, each in shared.items() if name not in self._omitted})
@@ -324,10 +335,10 @@ class StateCollector:
 
 
 class ReplayWindow(NullRecorder):
-    """A recorder that starts all workers from one step, and stops them after another.
+    """A recorder that starts all workers at step `first`, and stops them after step `last`.
 
     Args:
-        state: after `first` steps; None: the initial state.
+        state: the state after `first` steps; None: the initial state.
         every: steps between two checkpoints, at which some programs have a barrier.
         omitted: The names in the shared state that are left out.
     """
@@ -343,6 +354,7 @@ class ReplayWindow(NullRecorder):
         """The simulated seconds until the last worker has reached the end of the window."""
 
     def _end(self, step: int, state: dict[str, Tensor]) -> None:
+        """Store the merged state, and raise `ReplayEnded`."""
         self.state = state
         raise ReplayEnded
 
@@ -371,7 +383,7 @@ class ReplayWindow(NullRecorder):
 
 
 def _named(prefix: str, tree: Tree) -> dict[str, Tensor]:
-    """Return copies of a tree's tensors, with their names in a proof."""
+    """Flatten a tree into copies of its tensors, keyed by their names in a proof."""
     state = {}
     for name, tensor in leaves(tree, f"{prefix}."):
         group = WEIGHTS if name == f"{prefix}.{_PARAMETERS}" else REST
@@ -380,5 +392,5 @@ def _named(prefix: str, tree: Tree) -> dict[str, Tensor]:
 
 
 def _tree(state: State) -> Tree:
-    """Invert `_named`, with copies."""
+    """Convert a proof's flat state back to a nested tree of tensor copies."""
     return nest({name.partition("/")[2]: tensor.clone() for name, tensor in state.items()})

@@ -72,7 +72,7 @@ def require_cpu(recipe: Recipe) -> None:
 
 
 def describe_conditions(recipe: Recipe) -> list[str]:
-    """Return notes on what the proof of a recipe depends on, and is not known before the training."""
+    """Return notes on conditions for a recipe's proof that can't be checked before training."""
     notes = []
     if recipe.early_stopping.metric is not None:
         notes.append(
@@ -90,7 +90,7 @@ def with_proof_recording(record: Recorder, where: Path, ranks: Sequence[int], si
 
     Args:
         where: the run's folder.
-        ranks: that commit here: all, or that of one real worker.
+        ranks: the ranks that commit in this process: all of them, or the rank of one real worker.
     """
     entry = run_folder.read(where).get(KEY)
     if entry is None:
@@ -136,7 +136,7 @@ def finish(where: Path, signer: Signer) -> Claim:
 
 
 def _merge(where: Path, size: int, threads: int) -> None:
-    """Merge the checkpoints of a run on real processes, with so many threads each, into one proof."""
+    """Merge the per-rank checkpoints of a run on real processes, each with `threads` threads, into one proof."""
     entry = run_folder.read(where)[KEY]
     stores = [CheckpointStore(_of_rank(where, rank)) for rank in range(size)]
     with determinism.torch_threads(threads):
@@ -174,11 +174,13 @@ class ProofRecorder:
 
     Args:
         record: the run's own recorder.
-        job: of the proof.
+        job: the proof's job.
         count: number of workers that commit here.
-        first: whether rank 0 is among them, which also reports the shared state.
-        on_checkpoint: called with the number and the state of each checkpoint that all of these workers have reached.
-        flush: waits until checkpoints of the proof are written, before the run takes a checkpoint of its own.
+        first: whether rank 0, which also reports the shared state, is among these workers.
+        on_checkpoint: callback that receives the number and state of each checkpoint that all these workers have
+            reached.
+        flush: function that waits until the proof's checkpoints are written; called before the run writes its own
+            checkpoint.
         omitted: The names in the shared state that are left out of the proof.
     """
 

@@ -28,12 +28,12 @@ _HEADER = 1 << 24  # bytes
 
 
 def commitment_writer(run: Path, how: str, clients: Client, after: int) -> Publish | None:
-    """Return a function that records each round of a run; None if the recipe disables commitments.
+    """Return a function that writes the commitment, and optionally the archive, of each round; None if disabled.
 
     Args:
         run: the run's folder.
         how: see `RecordSettings.commitments`.
-        after: rounds done before the run is resumed.
+        after: the number of rounds completed before the run was resumed.
     """
     if how == "none":
         return None
@@ -49,7 +49,7 @@ def commitment_writer(run: Path, how: str, clients: Client, after: int) -> Publi
 
 
 def client_log_writer(run: Path, how: str, clients: Client) -> Callable[[Reply], None]:
-    """Return a function that writes the records of simulated clients on their accepted replies."""
+    """Return a function that appends an accepted reply to the simulated clients' own record file."""
     if how == "none":
         return lambda reply: None
     names, path = update_names(clients), run / CLIENT_FILE
@@ -67,8 +67,8 @@ class ArchivedRound(NamedTuple):
     """The archive of a round.
 
     Args:
-        parameters: (d,), of the model after the round.
-        replies: in the order of the round's commitment.
+        parameters: (d,), the model's parameters after the round.
+        replies: the accepted replies, in the order of the round's commitment.
     """
 
     parameters: Tensor
@@ -76,7 +76,7 @@ class ArchivedRound(NamedTuple):
 
 
 def path_of(run: Path, round: int) -> Path:
-    """Return the file of a round, counted from 1."""
+    """Return the path of a round's archive; rounds count from 1."""
     return run / FOLDER / f"round-{round:08d}.safetensors"
 
 
@@ -85,7 +85,7 @@ def archive_round(run: Path, round: int, parameters: Tensor, used: Sequence[Repl
 
     Args:
         used: the replies that went into the model.
-        names: of the updates in every reply.
+        names: the names of the updates in every reply.
     """
     path = path_of(run, round)
     path.parent.mkdir(exist_ok=True)
@@ -100,8 +100,8 @@ def read_round(run: Path, committed: CommittedRound, parameters: Tensor, likes: 
     """Read the archive of a round; the caller compares it with the commitment.
 
     Args:
-        parameters: like the model's.
-        likes: tensors like those of each update, of the maximum size.
+        parameters: a tensor with the shape and dtype of the model's parameters.
+        likes: for each update, templates of its tensors at their maximum size.
 
     Raises:
         RunError: if the archive is missing, damaged, or of another model.
@@ -125,10 +125,11 @@ def read_round(run: Path, committed: CommittedRound, parameters: Tensor, likes: 
     except (LookupError, TypeError) as error:
         raise RunError(f"`{path}` has no {error}") from error
     if (model.shape, model.dtype) != (parameters.shape, parameters.dtype):
-        raise RunError(f"`{path}` is of another model")
+        raise RunError(f"`{path}` belongs to a different model")
     return ArchivedRound(model.clone(), replies)
 
 
 def _message(parts: Tree, like: Message) -> Message:
+    """Rebuild a message from its numbered tensors in an archive, with the structure of `like`."""
     tensors = tuple(leaf(parts, str(part)).clone() for part in range(len(like)))
     return Ragged(tensors) if isinstance(like, Ragged) else tensors

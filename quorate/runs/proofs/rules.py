@@ -20,10 +20,10 @@ def choose_rules(
     segments: Sequence[int],
     tolerance: Tolerance | None = None,
 ) -> tuple[Procedure, bool]:
-    """Return the training by the rules that hold for a whole proof, and whether they are those of an earlier version.
+    """Return the procedure with the rules that apply to a whole proof, and whether these are an earlier version's.
 
-    Claims up to version 0.3 name no version. If their settings fit both rules, the first of the segments that tells the
-    rules apart decides.
+    Claims up to version 0.3 name no version. If their settings fit both sets of rules, the first segment that
+    distinguishes the two decides.
     """
     if not isinstance(procedure, RecipeProcedure):
         return procedure, False

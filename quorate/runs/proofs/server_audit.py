@@ -53,9 +53,9 @@ class Finding:
     """A deviation of the server from the protocol.
 
     Args:
-        round: counted from 1.
-        client: whose reply is affected; None: the whole round.
-        problem: a sentence.
+        round: the round, counted from 1.
+        client: the client whose reply is affected; None: the whole round.
+        problem: the description of the deviation.
     """
 
     round: int
@@ -107,12 +107,12 @@ class AuditReport:
 
 @dataclass(frozen=True)
 class WeightRules:
-    """The weights of replies in a recipe.
+    """The rules by which a recipe weights the clients' replies.
 
     Args:
         power: the weight of a reply with staleness s has the factor (1 + s)^-power.
         late: largest staleness of a reply, in rounds.
-        rounds: of the whole run.
+        rounds: the total number of rounds of the run.
     """
 
     algorithm: Algorithm
@@ -122,7 +122,7 @@ class WeightRules:
 
     @classmethod
     def of(cls, recipe: Recipe) -> WeightRules:
-        """Return the rules of a recipe.
+        """Return the weighting rules of a recipe.
 
         Raises:
             RunError: if its program is not supported.
@@ -134,11 +134,11 @@ class WeightRules:
         return cls(settings["algorithm"], settings["staleness_power"], late, settings["rounds"])
 
     def discount(self, staleness: int) -> float:
-        """Return the factor of the weight of a reply with this staleness, in rounds."""
+        """Return the factor by which a reply's weight is reduced for a staleness of that many rounds."""
         return float((1 + max(0, staleness)) ** -self.power)
 
     def weight(self, numbers: Mapping[str, float], staleness: int) -> float | None:
-        """Return the weight of a reply; None if its numbers lack one that the algorithm needs."""
+        """Return the weight of a reply; None if its `numbers` lack a value that the algorithm needs."""
         try:
             return self.algorithm.weights([numbers])[0] * self.discount(staleness)
         except KeyError:
@@ -151,10 +151,10 @@ def audit(
     """Audit the server of a run.
 
     Args:
-        run: its folder, or a copy with `run.json`, `recipe.toml` and `commitments.jsonl`.
+        run: the run folder, or a copy with `run.json`, `recipe.toml` and `commitments.jsonl`.
         client_records: files `said.jsonl`, or folders that contain them; none: the run's folder.
         data: the folder of data sets, if it has moved; needed only for archived replies and the final model.
-        tolerance: largest relative error of a server step; 0: equal bits, as on machines of one kind.
+        tolerance: largest relative error of a server step; 0: bit-identical, as on machines of the same kind.
 
     Raises:
         QuorateError: if there is nothing to audit, or a file is invalid.
@@ -192,7 +192,7 @@ def _read_records(places: Sequence[Path], id: str | None) -> list[AcceptedReply]
     """Read clients' records; a reply that was recorded twice, before and after a crash, counts once.
 
     Args:
-        id: of the run. Real clients have a folder of this name for each run; records of other runs are ignored.
+        id: the run's id. Real clients have a folder of this name for each run; records of other runs are ignored.
     """
     records: dict[tuple[int, int], AcceptedReply] = {}
     for place in places:
@@ -205,7 +205,7 @@ def _read_records(places: Sequence[Path], id: str | None) -> list[AcceptedReply]
 
 
 def _check_chain(rounds: Sequence[CommittedRound]) -> Iterator[Finding]:
-    """Find heads that don't match their replies or the round before."""
+    """Yield findings for rounds whose commitment does not match its replies or the previous round."""
     previous, model, counted_in = EMPTY_DIGEST, None, dict[tuple[int, int], int]()
     for number, each in enumerate(rounds, 1):
         if each.round != number:
@@ -214,10 +214,10 @@ def _check_chain(rounds: Sequence[CommittedRound]) -> Iterator[Finding]:
         if each.previous != previous:
             yield Finding(number, None, "it does not continue the round before, which was altered afterwards")
         if model is not None and each.before != model:
-            yield Finding(number, None, "it starts from another model than the result of the round before")
+            yield Finding(number, None, "it starts from a model other than the result of the previous round")
         total = sum(reply.weight for reply in each.replies)
         if each.count != len(each.replies) or Merkle([reply.leaf for reply in each.replies]).root.hex() != each.root:
-            yield Finding(number, None, "its replies are not those of its Merkle root")
+            yield Finding(number, None, "its replies do not match its Merkle root")
         if not equal_weights(each.total, total):
             yield Finding(number, None, f"the weights of its replies sum to {total:g}, not to {each.total:g}")
         for reply in each.replies:
@@ -233,7 +233,7 @@ def _check_chain(rounds: Sequence[CommittedRound]) -> Iterator[Finding]:
 
 
 def _check_weights(rounds: Sequence[CommittedRound], rules: WeightRules) -> Iterator[Finding]:
-    """Find replies that are too late, or whose weight does not follow from the recipe."""
+    """Yield findings for replies that are too stale, or whose weight does not follow from the recipe."""
     for each in rounds:
         for reply in each.replies:
             staleness = each.round - reply.round
@@ -249,7 +249,7 @@ def _check_weights(rounds: Sequence[CommittedRound], rules: WeightRules) -> Iter
 def _check_records(
     rounds: Sequence[CommittedRound], rules: WeightRules, records: Sequence[AcceptedReply]
 ) -> Iterator[Finding]:
-    """Find accepted replies that are missing in the model, or were altered."""
+    """Yield findings for replies that clients recorded as accepted, but that the commitments omit or alter."""
     for record in records:
         last = min(record.round + rules.late, rules.rounds)
         for each in rounds[record.round - 1 : last]:
@@ -337,7 +337,7 @@ class ServerReplay:
         model.load({**after, "parameters": archived.parameters})
 
     def _step(self, before: Tree, replies: Sequence[InMemoryReply], discounts: Sequence[float]) -> Tensor:
-        """Return the parameters (d,) after a server step from a state."""
+        """Apply one server update to the state `before`, and return the resulting parameters (d,)."""
         self._model.load(map_tree(Tensor.clone, before))
         self._model.update(replies, discounts, self._damped)
         return self._model.parameters
@@ -350,10 +350,11 @@ class ServerReplay:
         replies: Sequence[InMemoryReply],
         discounts: Sequence[float],
     ) -> tuple[int | None, str]:
-        """Return the client whose reply alone explains an error, because it was omitted or reweighted; None if none.
+        """Return (client, problem) for a wrong server step; the client is None unless one reply alone explains the
+        error.
 
         Args:
-            error: (d,), the server's parameters less the correct ones.
+            error: (d,), the server's parameters minus the correct ones.
         """
         for place, reply in enumerate(replies if len(replies) > 1 else ()):
             others = [*replies[:place], *replies[place + 1 :]]

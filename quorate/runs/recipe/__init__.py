@@ -1,1 +1,1 @@
-"""Recipes: read, checked, and turned into what they describe."""
+"""Reads and validates recipes, and builds the objects that they describe."""

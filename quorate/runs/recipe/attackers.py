@@ -7,7 +7,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def too_many_attackers(recipe: Recipe, size: int) -> str:
-    """Return which Byzantine workers a run does not withstand; "" if there are none."""
+    """Return a sentence if a run has more Byzantine workers than its defence withstands; otherwise ""."""
     adversary, aggregator = recipe.adversary(size), recipe.exchange.aggregator
     if adversary is None:
         return ""

@@ -1,4 +1,4 @@
-"""The objects that a recipe's tables describe: task, exchange, optimizer, adversary."""
+"""Builds the objects that a recipe's tables describe: task, exchange, optimizer, adversary."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def load_task(
     """Load a task: a `Task`, or one of another workload.
 
     Args:
-        task: the recipe's table.
-        program: the recipe's table.
-        folder: where files that the recipe names are looked for.
+        task: the recipe's [task] table.
+        program: the recipe's [program] table.
+        folder: the folder in which files that the recipe names are looked up.
         data: the folder of data sets, if one was given.
         base: the base model with which the run began; None for a new run.
 
@@ -106,7 +106,7 @@ def load_task(
 
 
 WEIGHTS, VALIDATION = "weights", "validation"
-"""Settings of every task: the file with its initial parameters, and the share of the training data for evaluations."""
+"""Settings of every task: the file of initial parameters, and the fraction of training data used for evaluation."""
 VALIDATION_SHARE = "validation_share"
 """The setting of every task by which tuning replaces the test data; a task may have a `validation` of its own."""
 COMMON_TASK_SETTINGS: dict[str, Any] = {
@@ -135,13 +135,13 @@ def task_function(task: Mapping[str, Any], folder: Path, data: Path | None) -> A
 
 
 def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any], folder: Path) -> None:
-    """Refuse a task of another kind than a program trains.
+    """Reject a task of a different kind than the program trains, such as an embedding table for a dense program.
 
     Args:
-        kind: the task's class; anything else is not known yet.
-        task: the recipe's table.
-        program: the recipe's table.
-        folder: where files that the recipe names are looked for.
+        kind: the task's class; any other value means that it is not known yet.
+        task: the recipe's [task] table.
+        program: the recipe's [program] table.
+        folder: the folder in which files that the recipe names are looked up.
 
     Raises:
         RecipeError: if they don't fit together.
@@ -157,7 +157,8 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
             f'name = "{kind.program}" in [program]',
         )
     raise RecipeError(
-        f"program `{program['name']}` trains {trained.called}, but task `{task['name']}` is a dense model",  # type: ignore[union-attr]
+        f"program `{program['name']}` trains {trained.called}, but task `{task['name']}` is a dense"
+        " model",  # type: ignore[union-attr]
         f'name = "{trained.task_name}" in [task]',  # type: ignore[union-attr]
     )
 
@@ -167,13 +168,13 @@ _OF_OWN_TRAINING = ("federated", "fed_buff")  # programs whose clients can train
 
 
 def leaves_training_to_task(tables: Mapping[str, Any]) -> bool:
-    """Return whether the tables of a recipe are those of a federation that trains by the task's own code."""
+    """Return whether a recipe describes a federation whose clients train with the task's own code."""
     is_own = ":" in str(tables["task"].get("name"))
     return is_own and "optimizer" not in tables and tables["program"].get("name") in _OF_OWN_TRAINING
 
 
 def require_matching_task(task: Any, tables: Mapping[str, Any]) -> None:
-    """Refuse a loaded task that is trained in another way than its recipe says.
+    """Reject a loaded task whose way of training, with its own code or with [optimizer], contradicts the recipe.
 
     Raises:
         RecipeError: With what to change in the recipe.
@@ -184,18 +185,18 @@ def require_matching_task(task: Any, tables: Mapping[str, Any]) -> None:
             raise RecipeError(f"program `{program}` needs an [optimizer]", OPTIMIZER)
     elif program not in _OF_OWN_TRAINING:
         raise RecipeError(
-            f"task `{name}` trains by its own code, in rounds, but `{program}` needs single gradients",
+            f"task `{name}` trains with its own code, in rounds, but `{program}` needs single gradients",
             'name = "federated" in [program]; or call `quorate.distributed` in your own loop',
         )
     elif "optimizer" in tables:
         raise RecipeError(
-            f"task `{name}` trains by its own code, which would ignore [optimizer]",
+            f"task `{name}` trains with its own code, which would ignore [optimizer]",
             "leave out [optimizer]; in Python, give `optimizer=None`",
         )
 
 
 def parties_of(task: Mapping[str, Any], folder: Path) -> Mapping[str, str] | None:
-    """Return what each party of a task has, by its name; None if that is not known before the task is loaded.
+    """Return a description of each party's data, by party name; None if unknown before the task is loaded.
 
     Raises:
         RecipeError: if a setting is wrong.
@@ -207,7 +208,7 @@ def parties_of(task: Mapping[str, Any], folder: Path) -> Mapping[str, str] | Non
 
 
 def require_parties(task: Mapping[str, Any], folder: Path, size: int) -> None:
-    """Refuse a task that has not one party for each worker.
+    """Reject a task that does not have exactly one party per worker.
 
     Raises:
         RecipeError: with the right number.
@@ -215,11 +216,12 @@ def require_parties(task: Mapping[str, Any], folder: Path, size: int) -> None:
     parties = parties_of(task, folder)
     if parties is not None and not parties:
         raise RecipeError(
-            f"the columns of task `{task['name']}` can't lie with several parties", 'name = "vertical_table" in [task]'
+            f"the columns of task `{task['name']}` can't be split among several parties",
+            'name = "vertical_table" in [task]',
         )
     if parties is not None and len(parties) != size:
         raise RecipeError(
-            f"the task has {len(parties)} parties, {', '.join(parties)}, but the run {size} workers",
+            f"the task has {len(parties)} parties ({', '.join(parties)}), but the run has {size} workers",
             f"workers = {len(parties)}",
         )
 
@@ -229,10 +231,10 @@ _STEPWISE = ("synchronous_sgd", "parameter_server")
 
 
 def require_possible_rules(buffers: BufferSettings, stopping: EarlyStoppingSettings, program: str, plan: Plan) -> None:
-    """Refuse rules of [buffers] and [early_stopping] that a program can't follow.
+    """Reject settings of [buffers] and [early_stopping] that the program does not support.
 
     Raises:
-        RecipeError: with one that it can.
+        RecipeError: with a supported setting as the hint.
     """
     if buffers.name == "local" and not plan.federated:
         raise RecipeError(
@@ -248,7 +250,8 @@ def require_possible_rules(buffers: BufferSettings, stopping: EarlyStoppingSetti
         raise RecipeError(f"[early_stopping] is not possible with `{program}`", 'name = "federated" in [program]')
     if stopping.metric is not None and (plan.by_columns or plan.divided or program == "sparse_server"):
         raise RecipeError(
-            f"[early_stopping] keeps the best parameters of rank 0, and `{program}` has others elsewhere",
+            f"[early_stopping] keeps the best parameters of rank 0, but `{program}` holds part of the model on other"
+            " ranks",
             "leave out [early_stopping]",
         )
 
@@ -257,7 +260,7 @@ def require_unfreezing(program: str, plan: Plan) -> None:
     """Refuse [unfreeze] for programs whose workers have no common steps.
 
     Raises:
-        RecipeError: with the same training as two runs.
+        RecipeError: with a hint on how to get the same effect with two runs.
     """
     if plan.federated or program == "sparse_server":
         why = "clients of a federation train in rounds" if plan.federated else "it trains one table"
@@ -277,14 +280,14 @@ def exchange_of(
     privacy: PrivacySettings | None = None,
     cluster: Cluster | None = None,
 ) -> Exchange:
-    """Return how updates are encoded, transmitted and aggregated.
+    """Build the `Exchange` that encodes, transmits and aggregates updates, from a recipe's tables.
 
     Args:
-        tables: the recipe's parts.
-        folder: where files that the recipe names are looked for.
-        adversary: forges the updates of some workers.
-        privacy: the recipe's.
-        cluster: for a collective that depends on the links.
+        tables: the recipe's component tables.
+        folder: the folder in which files that the recipe names are looked up.
+        adversary: the adversary that forges the updates of some workers.
+        privacy: the recipe's privacy settings.
+        cluster: the cluster, for a collective that depends on the links.
 
     Raises:
         RecipeError: if the parts can't work together.
@@ -301,7 +304,7 @@ def exchange_of(
 
 
 def select_library(privacy: PrivacySettings, library: str | None) -> PrivacySettings:
-    """Return settings whose homomorphic encryption, if they have any, uses the library of a stored run's keys."""
+    """Return the privacy settings with a stored run's homomorphic encryption library, unless they name one already."""
     given = privacy.secure_aggregation
     table = dict(given) if isinstance(given, Mapping) else {"name": given}
     if library is None or table.get("name") != "homomorphic" or table.get("library") or table.get("python"):
@@ -310,7 +313,7 @@ def select_library(privacy: PrivacySettings, library: str | None) -> PrivacySett
 
 
 def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:
-    """Return a recipe's aggregator, behind its pre-aggregators if it has any."""
+    """Build a recipe's aggregator, preceded by its pre-aggregators if it has any."""
     aggregator: Aggregator = _aggregating("aggregator", tables["aggregator"], folder)
     before = tuple(_aggregating("pre_aggregator", each, folder) for each in tables.get("pre_aggregator", ()))
     if not before:
@@ -321,6 +324,7 @@ def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:
 
 
 def _aggregating(kind: str, table: Mapping[str, Any], folder: Path) -> Any:
+    """Build an aggregator or pre-aggregator from its table, leaving its runtime arguments unset."""
     part = registry.find(kind, table.get("name"), folder)
     return registry.build(kind, table, dict.fromkeys(runtime_arguments(part)), folder)
 
@@ -333,7 +337,7 @@ def codec_of(kind: str, tables: Sequence[Mapping[str, Any]], folder: Path) -> Co
     codecs: list[Codec] = []
     for table in reversed(tables):
         if table.get("name") in registry.UNNAMED:
-            raise RecipeError(f"a recipe does not name `{table['name']}`", registry.UNNAMED[table["name"]])
+            raise RecipeError(f"`{table['name']}` can't be named in a recipe", registry.UNNAMED[table["name"]])
         if "codec" not in registry.settings(registry.find(kind, table.get("name"), folder)):
             codecs.insert(0, registry.build(kind, table, folder=folder))
         elif codecs:
@@ -347,6 +351,7 @@ def codec_of(kind: str, tables: Sequence[Mapping[str, Any]], folder: Path) -> Co
 
 
 def _chained(codecs: Sequence[Codec]) -> Codec:
+    """Combine codecs into one; no codec, or a disabled `adaptive`, gives the identity."""
     if len(codecs) > 1:
         from quorate.exchange.codecs.chain import Chain
 
@@ -377,7 +382,7 @@ def require_collective_communication(exchange: Exchange, program: str) -> None:
 
 
 def optimizer_of(table: Mapping[str, Any], folder: Path | None = None) -> Optimizer:
-    """Return a recipe's [optimizer]."""
+    """Build the optimizer that a recipe's [optimizer] table describes."""
     if not isinstance(table.get("name"), str):
         raise RecipeError("[optimizer] needs `name`, a class of torch.optim", 'name = "sgd"')
     settings = {key: value for key, value in table.items() if key != "name"}
@@ -397,7 +402,7 @@ def optimizer_of(table: Mapping[str, Any], folder: Path | None = None) -> Optimi
 
 
 def part_of(kind: str, table: Any, folder: Path) -> Any:
-    """Return a part that a program takes as an argument."""
+    """Build a component that a program takes as an argument, from its recipe table."""
     if kind == "optimizer":
         return optimizer_of(table, folder)
     if kind in ("downlink", "activation_codec", "site_codec"):
@@ -408,7 +413,7 @@ def part_of(kind: str, table: Any, folder: Path) -> Any:
 
 
 def require_replicable(tables: Mapping[str, Any], adversary: Adversary | None, epochs: int | None) -> None:
-    """Refuse what depends on a division of the training data, for a program whose clients have all of them.
+    """Reject settings that need partitioned training data, for a program whose clients each have all the data.
 
     Raises:
         RecipeError: with what to write instead.
@@ -416,7 +421,7 @@ def require_replicable(tables: Mapping[str, Any], adversary: Adversary | None, e
     name, partition = tables["program"]["name"], tables["partition"]["name"]
     if partition != "iid":
         raise RecipeError(
-            f"program `{name}` has no use for [partition] `{partition}`: each client has all training data",
+            f"program `{name}` can't use [partition] `{partition}`: each client has all training data",
             "leave out [partition]",
         )
     if adversary is not None and adversary.poisons:

@@ -53,7 +53,9 @@ def load_cluster(path: Path, size: int, *, needs_speed: bool = True) -> Cluster:
         described = {rank for node in cluster.node if getattr(node, key) is not None for rank in node.ranks}
         missing = [rank for rank in range(size) if rank not in described]
         if missing:
-            ranks = f"rank {missing[0]}" if len(missing) == 1 else f"{len(missing)} ranks, from rank {missing[0]} on"
+            ranks = (
+                f"rank {missing[0]}" if len(missing) == 1 else f"{len(missing)} ranks, starting with rank {missing[0]}"
+            )
             raise RecipeError(f"cluster file `{path}` has no `{key}` for {ranks}", f"{key} = {example}")
     return cluster
 
@@ -76,6 +78,7 @@ def load_tiers(path: Path) -> tuple[Tier, ...]:
 
 
 def _read(path: Path) -> tuple[Path, dict[str, Any]]:
+    """Read a cluster file, or a bundled one by name, and return its path and its settings."""
     path = bundled.file_or_ready("cluster", path)
     try:
         whole = parsed_toml(read_text(path))

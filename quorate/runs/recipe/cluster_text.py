@@ -1,6 +1,6 @@
-"""The text of a cluster file for measured machines, in the units that people write; `cluster_file` reads it.
+"""Formats measured machines as a cluster file with human-readable units; `cluster_file` reads it.
 
-What is about equal on several machines is written once. Other values are exceptions, in [[node]] tables.
+Values that are about equal on several machines are written once. Other values are exceptions, in [[node]] tables.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ _SIZES = {"B": 1.0, "kB": 1e3, "MB": 1e6, "GB": 1e9}
 
 
 class Machine(BaseModel):
-    """The measured machine of a rank.
+    """The measurements of one rank's machine.
 
     Args:
-        host: its name.
-        seconds_per_sample: of computing.
+        host: the host name.
+        seconds_per_sample: compute time per sample.
         uplink: bytes per second.
         downlink: bytes per second.
         latency: seconds to the switch.
-        encoding: how many times as long as the reference machine it takes to encode and decode; None if unknown.
-        overhead: seconds of its processor for a message to another worker; None if unknown.
+        encoding: the time to encode and decode, relative to the reference machine; None if unknown.
+        overhead: processor seconds per message to another worker; None if unknown.
         memory: free bytes; None if unknown.
-        watts: its power; None if unknown.
+        watts: the idle and busy power draw; None if unknown.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -51,8 +51,9 @@ def cluster_text(machines: Sequence[Machine], comment: str, transport: Literal["
     """Return the content of a cluster file.
 
     Args:
-        machines: by rank.
-        comment: the first lines; line breaks and what can't be printed in its words are to be removed before.
+        machines: the measured machines, in rank order.
+        comment: the text of the leading comment lines; the caller must remove line breaks and unprintable characters
+            from the values in it.
     """
     shared: dict[str, str] = {}
     exceptions: dict[int, dict[str, str]] = {rank: {} for rank in range(len(machines))}
@@ -83,7 +84,7 @@ def _lines(table: Mapping[str, str]) -> list[str]:
 
 
 def _values(values: Sequence[Any], write: Callable[[Any], str], negligible: float) -> list[str | None]:
-    """Return each machine's value as text, one text for values that are about equal; None where it is unknown."""
+    """Format each machine's value, with the same text for values that are about equal; None where it is unknown."""
     size: Callable[[int], float] = lambda rank: _size(values[rank])  # noqa: E731
     order = sorted((rank for rank, value in enumerate(values) if value is not None), key=size)
     written: list[str | None] = [None] * len(values)
@@ -98,6 +99,7 @@ def _values(values: Sequence[Any], write: Callable[[Any], str], negligible: floa
 
 
 def _size(value: float | Power) -> float:
+    """Return the number by which a value is compared: the busy watts of a `Power`, otherwise the value itself."""
     return value.busy if isinstance(value, Power) else value
 
 
@@ -111,7 +113,7 @@ def quantity(value: float, units: Mapping[str, float]) -> str:
     """Return a value with three significant digits and the largest unit that it reaches, e.g. "12.5 Mbit/s".
 
     Args:
-        units: their worth, in ascending order.
+        units: the size of each unit, in ascending order.
     """
     value = float(f"{value:.3g}")
     reached = [unit for unit, worth in units.items() if value >= worth * (1 - 1e-9)] or list(units)[:1]
@@ -119,6 +121,7 @@ def quantity(value: float, units: Mapping[str, float]) -> str:
 
 
 def _in(units: Mapping[str, float]) -> Callable[[float], str]:
+    """Return a function that formats a value with one of these units, as a quoted TOML string."""
     return lambda value: f'"{quantity(value, units)}"'
 
 
@@ -137,4 +140,4 @@ _WRITERS: dict[str, Callable[[Any], str]] = {
     "watts": _watts,
 }
 _NEGLIGIBLE = {"latency": 20e-6, "encoding": 0.2, "overhead": 100e-6}
-"""Differences that don't matter, beside `_EQUAL`."""
+"""Absolute differences that count as equal, in addition to the relative tolerance `_EQUAL`."""

@@ -1,8 +1,9 @@
-"""Recipes of what a Python program gives: a name, a path, a mapping, or a task with its tables as keywords.
+"""Builds recipes from Python arguments: a name, a path, a mapping, or a task with its tables as keywords.
 
-Parts can be given as objects, too: `algorithm=FedProx(mu=0.1)`, `aggregator=partial(trimmed_mean, f=2)`. A recipe calls
-what no module holds `quorate.runs.recipe.given:task_NUMBER`. It lives as long as the program, which hands it to the
-workers that it starts; the run's folder keeps everything but its code.
+Components can be given as objects, too: `algorithm=FedProx(mu=0.1)`, `aggregator=partial(trimmed_mean, f=2)`. An object
+that can't be imported from a module gets a name such as `quorate.runs.recipe.given:task_NUMBER` in the recipe. It lives
+as long as the Python process, which passes it to the workers that it starts; the run folder keeps everything but its
+code.
 """
 
 from __future__ import annotations
@@ -36,31 +37,33 @@ from quorate.tasks import Task
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
 
 Described = str | Path | Mapping[str, Any] | Task | Callable[[], Task] | nn.Module | Callable[[], nn.Module]
-"""What can be run: a recipe's name, path or tables; a task or its function; with data, a model or its function."""
+"""Anything that can be run: a recipe's name, path or tables; a task or its factory; with data, a model or its
+factory.
+"""
 
 OF_A_MODEL = ("train_data", "test_data", "loss", "metrics")
-"""The keywords that make a task of a model."""
+"""The keywords that turn a model into a task."""
 
 _OF_A_TASK: dict[str, Any] = {
     "program": {"name": "synchronous_sgd", "steps": 300, "batch": 32},
     "optimizer": {"name": "adam"},
 }
-"""The recipe of a task that is given without one."""
+"""The default recipe for a task that is given without one."""
 _OF_OWN_TRAINING: dict[str, Any] = {"program": {"name": "federated", "rounds": 10}}
-"""The same for a task that brings its own training code."""
+"""The default recipe for a task that brings its own training code."""
 
 _GIVEN: dict[str, Any] = {}
 _OF_MODULES: set[str] = set()
 """The names of the tasks whose model is a given module with its weights."""
 _NUMBERS = count(10**11 + secrets.randbelow(8 * 10**11))
-"""They differ between programs, so that the name in a stored run never finds another object of a later one."""
+"""Numbers for object names; they start at random, so that a stored run's name never finds a later process's object."""
 
 
 class Source(NamedTuple):
     """A recipe as it was written, without defaults.
 
     Args:
-        folder: of the files that it names.
+        folder: the folder of the files that the recipe names.
     """
 
     tables: Mapping[str, Any]
@@ -69,24 +72,24 @@ class Source(NamedTuple):
 
     @property
     def has_fixed_weights(self) -> bool:
-        """Whether it trains a module that was given as it is, so that all seeds begin with the same weights."""
+        """Whether the recipe trains a given module instance, so that all seeds start from the same weights."""
         task = self.tables.get("task")
         return isinstance(task, Mapping) and task.get("name") in _OF_MODULES
 
 
 def recipe_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
-    """Return the recipe of what can be run, some of its tables replaced; see `source_of`."""
+    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see `source_of`."""
     return resolve(*source_of(what, tables, log))
 
 
 def source_of(
     what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None, varied: Collection[str] = ()
 ) -> Source:
-    """Return the tables of what can be run, some of them replaced.
+    """Return the unvalidated recipe tables for a name, path, mapping, task or model, with some tables overridden.
 
     Args:
-        tables: Tables and their short forms; for a model, also the keywords `OF_A_MODEL`.
-        log: Receives what was guessed for a model.
+        tables: The overriding tables and their short forms; for a model, also the keywords `OF_A_MODEL`.
+        log: A callback that receives the settings that were guessed for a model.
         varied: The keys of the settings that an experiment varies; their defaults are not reported.
 
     Raises:
@@ -111,18 +114,18 @@ def source_of(
 
 
 def _require_fitting(what: Any, of_model: Mapping[str, Any]) -> None:
-    """Refuse a model without data, data without a model, and what can't be run at all."""
+    """Reject a model without data, data without a model, and an object that is not a recipe, task or model."""
     is_model = isinstance(what, nn.Module) or (isinstance(what, type) and issubclass(what, nn.Module))
     if isinstance(what, str | Path | Mapping | Task):
         if of_model:
             key = next(iter(of_model))
             raise RecipeError(
-                f"`{key}` is for a model; a recipe or a task has its own",
+                f"`{key}` can only be given with a model; a recipe or a task has its own",
                 "quorate.run(model, train_data); the number of workers is simulate=4 or workers=4",
             )
     elif not callable(what):
         raise RecipeError(
-            f"a `{type(what).__name__}` is no recipe, task or model",
+            f"a `{type(what).__name__}` is not a recipe, task or model",
             "quorate.run(model, train_data), or quorate.compare(model, other_model, train_data=train_data)",
         )
     elif (is_model or of_model) and "train_data" not in of_model:
@@ -136,6 +139,7 @@ def _source_of_model(
     log: Callable[[str], None],
     varied: Collection[str],
 ) -> Source:
+    """Build the recipe tables for a bare model and its data, and log the guesses and defaults that are used."""
     from quorate.runs.recipe.module_task import make_task, read_batch_size
 
     whole, program = merge_keywords(_OF_A_TASK, given, Path.cwd()), given.get("program")
@@ -160,7 +164,7 @@ def _source_of_model(
 
 
 def named(task: Task | Callable[[], Task]) -> str:
-    """Return the name by which a recipe finds a task, or the function that returns it."""
+    """Return the name by which a recipe can find a task or task factory, registering it if it can't be imported."""
     if inspect.isfunction(task) and (name := _in_module(task)):
         return name
     if isinstance(task, Task) and (model := detach_model(task.model)) is not task.model:
@@ -173,7 +177,7 @@ def named(task: Task | Callable[[], Task]) -> str:
 
 
 def _in_module(part: Any) -> str:
-    """Return the name of a function or class that can be imported; "" for others."""
+    """Return `module:name` for a function or class that can be imported; otherwise ""."""
     if part.__module__ == "__main__" or "<" in part.__qualname__:
         return ""
     module, name = sys.modules.get(part.__module__) or import_module(part.__module__), str(part.__qualname__)
@@ -181,13 +185,14 @@ def _in_module(part: Any) -> str:
 
 
 def _kept(kind: str, part: Any) -> str:
+    """Store an object in this module under a new name, and return that name for use in a recipe."""
     name = f"{kind}_{next(_NUMBERS)}"
     _GIVEN[name] = part
     return f"{__name__}:{name}"
 
 
 def table_of(kind: str, part: Any) -> Any:
-    """Return the table of a part that is given as a name, a table, a function, a class or an instance.
+    """Convert a component, given as a name, table, function, class or instance, to its recipe table.
 
     Args:
         kind: the table's name; `codec` and others are lists of tables.
@@ -204,7 +209,7 @@ def table_of(kind: str, part: Any) -> Any:
 
 
 def _tables(kind: str, part: Any) -> list[Any]:
-    """Return the table of a part, and those of the codecs in it."""
+    """Return a component's recipe table, followed by the tables of the codecs that it wraps."""
     if isinstance(part, str | Mapping):
         return [{"name": part} if isinstance(part, str) else part]
     inner, settings = list[Any](), dict[str, Any]()
@@ -220,7 +225,7 @@ def _tables(kind: str, part: Any) -> list[Any]:
             f"{kind}=lambda params: {_spell_optimizer(part)}",
         )
     if not callable(part):
-        raise RecipeError(f"[{kind}] is a `{type(part).__name__}`, which is no {kind}", f'{kind}="NAME"')
+        raise RecipeError(f"[{kind}] is a `{type(part).__name__}`, which is not a valid {kind}", f'{kind}="NAME"')
     for name in [name for name, value in settings.items() if kind in OF_LISTS and _is_codec(value)]:
         held = settings.pop(name)
         inner += [table for each in (held if isinstance(held, tuple) else (held,)) for table in _tables(kind, each)]
@@ -233,7 +238,7 @@ def _tables(kind: str, part: Any) -> list[Any]:
 
 
 def _spell_optimizer(optimizer: torch.optim.Optimizer) -> str:
-    """Return the call that builds an optimizer with the settings of this one's first group."""
+    """Return the source code of a call that builds an optimizer with the settings of this one's first group."""
     kind, group = type(optimizer), optimizer.param_groups[0]
     defaults = {name: each.default for name, each in inspect.signature(kind).parameters.items() if name != "params"}
     changed = [f"{name}={group[name]!r}" for name in defaults if name in group and group[name] != defaults[name]]
@@ -246,7 +251,7 @@ def _is_codec(value: Any) -> bool:
 
 
 def _name_of(kind: str, part: Any) -> str:
-    """Return a ready part's short name, or one with its module."""
+    """Return a component's name for a recipe: its short name if built in, otherwise `module:name`."""
     if kind == "optimizer" and part in vars(torch.optim).values():
         return str(part.__name__).lower()
     module, _, name = str(part.__module__).rpartition(".")
@@ -256,9 +261,9 @@ def _name_of(kind: str, part: Any) -> str:
 
 
 def load_task_once(recipe: Recipe, data: Path | None) -> Recipe:
-    """Return a recipe whose task, if a function of this program makes it, has been made.
+    """Return the recipe with its task already built, if the task comes from a function given in this process.
 
-    Workers then receive the task. If each called the function, random data or splits would differ between them.
+    Workers then receive the task itself. If each called the function, random data or splits would differ between them.
     """
     if not recipe.tables["task"]["name"].startswith(__name__):
         return recipe
@@ -268,7 +273,7 @@ def load_task_once(recipe: Recipe, data: Path | None) -> Recipe:
 
 
 def pack_objects(recipe: Recipe) -> bytes | None:
-    """Serialize the objects of this program that a recipe names, for its workers; None if it names none.
+    """Serialize the in-memory objects that a recipe names, for its workers; None if it names none.
 
     Raises:
         RecipeError: if one of them can't be copied to another process.
@@ -278,6 +283,7 @@ def pack_objects(recipe: Recipe) -> bytes | None:
 
 
 def __getattr__(name: str) -> Any:
+    """Return a registered in-memory object by name, from this process or from the launcher that started it."""
     if name in _GIVEN:
         return _GIVEN[name]
     kind, _, number = name.rpartition("_")

@@ -47,7 +47,7 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
     """
     x, y = data.take_for_evaluation(torch.arange(min(len(data), _PROBED)))[0]
     if "labels" in inspect.signature(model.forward).parameters and hasattr(model, "config"):
-        reason = "it is a model of transformers"
+        reason = "it is a `transformers` model"
         return GuessedLoss(own_loss, "the model's own `output.loss`", reason, {"accuracy": accuracy})
     try:
         with torch.enable_grad():  # the graph shows the last operation
@@ -56,7 +56,11 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
         inputs = f" ({x.dtype} of shape {tuple(x.shape)})" if isinstance(x, Tensor) else ""
         dtypes = {each.dtype for each in model.parameters()}
         differs = isinstance(x, Tensor) and x.is_floating_point() and x.dtype not in dtypes
-        hint = "give both one dtype: x.float(), model.float()" if differs else "the data must be pairs (input, target)"
+        hint = (
+            "give the inputs and the model the same dtype: x.float(), model.float()"
+            if differs
+            else "the data must be pairs (input, target)"
+        )
         raise DataError(f"the model can't be applied to a batch of inputs{inputs}: {short(error)}", hint) from error
     if not isinstance(output, Tensor) or not isinstance(y, Tensor):
         raise RecipeError("the loss can only be guessed if the output and the targets are one tensor each", _GIVE_LOSS)
@@ -72,7 +76,7 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
 
 
 def _read_targets(data: Data, batch: Tensor) -> Tensor:
-    """Return all targets if they are in memory, else those of up to 256 samples from all parts of the data."""
+    """Return all targets if they are in memory, otherwise those of up to 256 evenly spaced samples."""
     if data.in_memory:
         return data.y
     places = torch.linspace(0, len(data) - 1, min(len(data), 256), dtype=torch.float64).long()
@@ -134,6 +138,7 @@ def _guess_elementwise(output: Tensor, y: Tensor, targets: Tensor, is_reconstruc
 
 
 def _refuse_probabilities(output: Tensor) -> None:
+    """Raise RecipeError if the model ends with a softmax, since cross-entropy needs logits."""
     if _last_operation(output) == "Softmax":
         raise RecipeError(
             "the loss can't be guessed: the model ends with a softmax, but cross-entropy takes logits",
@@ -141,7 +146,7 @@ def _refuse_probabilities(output: Tensor) -> None:
         )
 
 
-# The losses of torch, for targets of another dtype, or with a dimension of size 1 more or less.
+# torch's losses, adapted to targets of another dtype, or with an extra or missing dimension of size 1.
 
 
 def _cross_entropy(output: Tensor, y: Tensor) -> Tensor:

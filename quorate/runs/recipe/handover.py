@@ -1,7 +1,7 @@
-"""Hands objects of a notebook or script, such as a model and its data, to the workers that this process starts.
+"""Passes objects of a notebook or script, such as a model and its data, to the workers that this process starts.
 
-They are pickled as `multiprocessing` does it, with the code of functions and classes that no module holds, and are sent
-through a pipe without a name. They are never written to a file or sent over a network.
+They are pickled as `multiprocessing` does it, including the code of functions and classes that can't be imported, and
+are sent through an anonymous pipe. They are never written to a file or sent over a network.
 """
 
 from __future__ import annotations

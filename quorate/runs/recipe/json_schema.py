@@ -42,7 +42,7 @@ _GIVEN = {"availability": "folder", "cut": "machines", **dict.fromkeys(OF_LISTS,
 
 
 class _TomlSchema(GenerateJsonSchema):
-    """Describes what TOML can hold, in draft 7, with descriptions from docstrings."""
+    """A pydantic schema generator for TOML values, in JSON Schema draft 7, with descriptions from docstrings."""
 
     def generate_inner(self, schema: Any) -> Schema:
         # Pydantic keeps its own names for bounds that follow a validator.
@@ -97,7 +97,7 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
     """Return the JSON Schema of recipes.
 
     Args:
-        log: A function that is told of each component whose settings are unknown, because a package is missing.
+        log: A callback that receives a line for each component whose settings are unknown because a package is missing.
     """
     definitions: Schema = {}
     texts = _read_arguments(Recipe)
@@ -135,7 +135,7 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
 
 
 def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -> Schema:
-    """Return the schema of a table that names a component.
+    """Return the schema of a recipe table that names any component of one kind.
 
     A condition on each name checks its settings. Editors don't complete from conditions, so the table also lists the
     keys of all components, with descriptions only.
@@ -171,7 +171,7 @@ def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -
 
 
 def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
-    """Return the schema of the table that names one component."""
+    """Return the schema of the settings of one component."""
     given = {_GIVEN.get(kind), *(parts_of(part) if kind == "program" else ())}
     given |= set(runtime_arguments(part)) if kind.endswith(("aggregator", "program")) else set()
     accepted, texts = inspect.signature(part).parameters, _read_arguments(part)
@@ -197,7 +197,7 @@ def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
 
 
 def _convert(hint: Any, definitions: Schema) -> Schema:
-    """Return the schema of an annotation, and add the models that it refers to to the definitions."""
+    """Return the JSON Schema of a type annotation, and add the models that it references to `definitions`."""
     has_config = hasattr(hint, "model_config") or is_dataclass(hint)
     adapter = TypeAdapter(hint, config=None if has_config else ConfigDict(arbitrary_types_allowed=True))
     found = adapter.json_schema(ref_template="#/definitions/{model}", schema_generator=_TomlSchema)
@@ -206,14 +206,14 @@ def _convert(hint: Any, definitions: Schema) -> Schema:
 
 
 def _with_description(schema: Schema, text: str) -> Schema:
-    """Return a schema with a description; draft 7 ignores whatever stands beside a reference."""
+    """Return a schema with a description added; a `$ref` is wrapped, since draft 7 ignores its sibling keys."""
     if "$ref" in schema:
         schema = {"allOf": [{"$ref": schema["$ref"]}]} | {key: each for key, each in schema.items() if key != "$ref"}
     return schema | ({"description": re.sub(r"\bNone: ", "if left out: ", text)} if text else {})
 
 
 def _describe_default(value: Any) -> Schema:
-    """Return the keyword `default`, if both TOML and JSON can hold the value."""
+    """Return the schema entry `default` for a value; {} unless both TOML and JSON can represent it."""
     try:
         return {} if value is None else {"default": json.loads(json.dumps(value, allow_nan=False))}
     except (TypeError, ValueError):

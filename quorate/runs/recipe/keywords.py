@@ -24,7 +24,7 @@ def merge_keywords(base: Mapping[str, Any], given: Mapping[str, Any], folder: Pa
 
     Args:
         base: The tables of the recipe.
-        given: Tables in place of these, and short forms.
+        given: Tables that replace those of `base`, and short forms.
         folder: The folder of files that the recipe names.
 
     Raises:
@@ -52,7 +52,7 @@ def merge_keywords(base: Mapping[str, Any], given: Mapping[str, Any], folder: Pa
 
 
 def expand_keys(values: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
-    """Return the values of a sweep with the keys of a recipe in place of short ones: `optimizer.lr` for `lr`.
+    """Return a sweep's values with short keys expanded to full recipe keys: `lr` becomes `optimizer.lr`.
 
     Raises:
         RecipeError: if two keys name one setting.
@@ -66,7 +66,7 @@ def expand_keys(values: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]
 
 
 def _expand(key: str, value: Any) -> Any:
-    """Return the table for a number or an object of settings."""
+    """Convert a period given as a number, or a settings object, to a table; return other values unchanged."""
     if isinstance(value, BaseModel):
         return value.model_dump(mode="json", exclude_unset=True)
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -77,7 +77,7 @@ def _expand(key: str, value: Any) -> Any:
 
 
 def _require_complete(program: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> None:
-    """Refuse keywords that lack another one, with a hint in Python."""
+    """Reject a `period` that the program does not take, or a missing `rounds`, with a hint in Python syntax."""
     has_period = isinstance(given.get("period"), int)
     if not (has_period or "program" in given) or not (accepted := list_program_settings(program, folder)):
         return
@@ -89,18 +89,22 @@ def _require_complete(program: Mapping[str, Any], given: Mapping[str, Any], fold
 
 
 def _refuse_twice(kind: str, table: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
+    """Reject a setting that is given both as a keyword and in its table."""
     for key in settings:
         if key in table or (key in _LENGTHS and table.keys() & _LENGTHS):
             raise RecipeError(f"`{key}` is given as a keyword, but `{kind}=` sets it already", "give one of them")
 
 
 def list_program_settings(program: Any, folder: Path) -> Mapping[str, Parameter]:
-    """Return the settings of the program that a table names; {} if it is no such table."""
+    """Return the settings of the program that a table names; {} if the value is not a table with a name."""
     is_named = isinstance(program, Mapping) and "name" in program
     return registry.settings(registry.find("program", program["name"], folder)) if is_named else {}
 
 
 def _inherit(old: Any, new: Mapping[str, Any], folder: Path) -> Mapping[str, Any]:
+    """Return a new program table with the old one's steps or epochs and batch size, if it needs a length and has
+    none.
+    """
     accepted = list_program_settings(new, folder)
     needs_length = "steps" in accepted and accepted["steps"].default is Parameter.empty and not new.keys() & _LENGTHS
     if not needs_length or not isinstance(old, Mapping):

@@ -1,4 +1,4 @@
-"""The task of a module and its data, as `quorate.run(model, train_data)` takes them. Its notes name every guess."""
+"""Builds a task from a module and its data, for `quorate.run(model, train_data)`; its notes list every guess."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def make_task(
             global_generators.restore(before)
         notes.append(f"the loss is {name}, because {reason}; `loss=` sets another")
     if isinstance(model, nn.Module):
-        start = "present weights" if not any(map(is_lazy, model.parameters())) else "weights, once they are initialized"
+        start = "current weights" if not any(map(is_lazy, model.parameters())) else "weights, once they are initialized"
         notes.append(f"a copy of the model is trained, from its {start}; the result is the run's `model`")
     return Task(build, loss, train, test, found if metrics is None else metrics, notes=tuple(notes))
 
@@ -85,7 +85,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _pair(given: Any, name: str) -> Any:
-    """Return [x, y] as (x, y), and (x1, x2, ..., y) as a data set; anything else as it is.
+    """Convert [x, y] to (x, y), and (x1, x2, ..., y) to a data set; return anything else unchanged.
 
     Raises:
         DataError: for an array or a data frame without targets.
@@ -111,7 +111,7 @@ def _pair(given: Any, name: str) -> Any:
 
 
 def _hold_out(data: Data, notes: list[str]) -> tuple[Data, Data]:
-    """Divide data into training and test data, alike for all seeds."""
+    """Split off 20% of the data as test data, in the same way for all seeds, and add a note about it."""
     kept, held = divided(len(data), _TEST_SHARE)
     copies = "; the DataLoader's sampler repeats samples, so copies of these may be trained on" * data.has_copies
     notes.append(

@@ -1,6 +1,6 @@
-"""What a recipe may say if its clients train by the task's own code; see `quorate.tasks.own_training`.
+"""Validates a recipe whose clients train with the task's own code; see `quorate.tasks.own_training`.
 
-Such a recipe is a federation's, names a task of the user's, and has no [optimizer]. So it is checked without its data.
+Such a recipe is federated, names a user's task, and has no [optimizer]. So it can be checked without its data.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def without_local_steps(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def require_possible(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
-    """Refuse what the task's own code would ignore, and promises that it can't keep.
+    """Reject settings that the task's own training code would ignore, or whose guarantees it can't provide.
 
     Args:
         whole: The recipe as it was written.
@@ -41,10 +41,11 @@ def require_possible(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> N
 
 
 def _find_obstacles(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (problem, hint) for each setting that does not work with the task's own training code."""
     program, privacy = whole["program"], settings["privacy"]
     if privacy.example_clip_norm is not None or privacy.example_noise_multiplier:
         yield (
-            "example-level privacy (DP-SGD) would have to clip each example's gradient in it",
+            "example-level privacy (DP-SGD) would have to clip each example's gradient inside that code",
             "protect whole clients by `clip_norm` and `noise_multiplier` in [privacy]",
         )
     protocol = privacy.secure_aggregation
@@ -57,7 +58,7 @@ def _find_obstacles(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> It
     if (name := (whole.get("algorithm") or {}).get("name")) in _CHANGING_STEPS:
         yield f"`{name}` has to control the local steps", "use `fed_avg` with any [outer_optimizer], or `fed_per`"
     if program.get("partial"):
-        yield "`partial` can't shorten it", 'late = "buffer" in [program]'
+        yield "`partial` can't shorten that training", 'late = "buffer" in [program]'
     for key in _OF_STEPS:
         if key in program:
             yield f"`{key}` in [program] would be ignored", _IN_YOUR_CODE

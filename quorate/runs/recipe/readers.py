@@ -1,4 +1,4 @@
-"""Who can read what of a federation: the parties, and what each of them learns about the clients' data."""
+"""Describes, for each party of a federation, what it learns about the clients' data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _NOISY_UPDATE = "each client's update, with noise that hides what it is trained 
 _OF_DP_SGD = "each client's update, with noise that hides single examples, and its number of samples"
 _SHARED = "the training data, which each client has, and the model"
 _TRAFFIC = "addresses, times and sizes of messages: connections use TLS"
-MEASURES = "; after the training, how well the model fits each client's data (`clients = 0` in [comparison]: not)"
+MEASURES = "; after the training, how well the model fits each client's data (unless `clients = 0` in [comparison])"
 _OF_SITE = "figures about each site alone, without small counts"
 _WITH_AUDITOR = "the data and updates of its clients, and so the sum of the other clients' updates"
 _WITH_NEIGHBORS = f"{_WITH_AUDITOR}; each of its clients also counts as a neighbour that colludes"
@@ -20,10 +20,10 @@ _MODEL = "the global model; two successive ones differ by the sum of the updates
 
 
 def readers(recipe: Recipe, clients: int) -> dict[str, str]:
-    """Return what each party of a federation learns, by its name; {} for other programs.
+    """Describe what each party of a federation learns, by party name; {} for other programs.
 
     Args:
-        clients: their number.
+        clients: the number of clients.
     """
     if not recipe.plan(clients).federated:
         return {}
@@ -61,13 +61,13 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
 
 
 def _has_statistics(recipe: Recipe) -> bool:
-    """Return whether the server may ask for statistics after a training."""
+    """Return whether the server may query statistics after training."""
     has_noise = recipe.privacy.noise_multiplier > 0 or recipe.privacy.example_noise_multiplier > 0
     return not has_noise and (recipe.compares_clients or recipe.study != StudySettings())
 
 
 def _read_statistics(recipe: Recipe, clients: int) -> dict[str, str]:
-    """Return what the server learns from the statistics of a study, by itself and with the help of sites."""
+    """Describe what the server learns from a study's statistics, alone and in collusion with sites."""
     if not recipe.privacy.secure_aggregation:
         return {"server": f"each site's own sums over its rows, without noise, and {_OF_SITE}"}
     from quorate.privacy.secure_aggregation._complete_sums import NEIGHBORS  # needs `cryptography`

@@ -1,7 +1,7 @@
-"""A recipe is a TOML file that describes a run; each of its tables configures one part.
+"""A recipe is a TOML file that describes a run; each of its tables configures one component.
 
-A recipe is checked as a whole before the run starts. Options of the command line say where a run happens, never what it
-is; the number of workers and the seed are the two exceptions, because they are what one varies most.
+A recipe is checked as a whole before the run starts. Command-line options say where a run happens, never what it
+computes; the two exceptions are the number of workers and the seed, because they are varied most often.
 """
 
 from __future__ import annotations
@@ -109,23 +109,24 @@ _FIELDS = {"adversary": "hostile", "training": "gradients"}  # of `Recipe`, whic
 
 @dataclass(frozen=True)
 class Recipe:
-    """A recipe whose every value has been checked; making it loads no data.
+    """A fully validated recipe; creating it loads no data.
 
     Args:
         name: the name of the recipe, and of its runs' folders.
         folder: the folder of files that the recipe names.
         seed: the seed of all random numbers of a run.
         workers: the number of workers, unless the command line gives another.
-        tables: the recipe's parts, defaults filled in.
-        epochs: in place of the program's `steps`, until the number of samples is known; see `with_steps`.
-        base_model: the one with which the run began, if this is the recipe of a stored run; no other is loaded.
-        old_reading: whether it is that of a run of version 0.3 or before, whose tables are read as they were then,
-            whose `fltrust` counts the trusted update, and whose homomorphic encryption is OpenFHE's.
-        old_splits: whether it is that of a run that began before the rows of tables were split by seed and stratum; see
-            `quorate.tasks.data.split_options.SplitOptions`.
+        tables: the recipe's component tables, with defaults filled in.
+        epochs: the number of epochs, which replaces the program's `steps` until the number of samples is known; see
+            `with_steps`.
+        base_model: the base model with which a stored run began; no other may be loaded.
+        old_reading: whether the recipe belongs to a run of version 0.3 or earlier, whose tables are read as they were
+            then, whose `fltrust` counts the trusted update, and whose homomorphic encryption uses OpenFHE.
+        old_splits: whether the recipe belongs to a run that began before the rows of tables were split by seed and
+            stratum; see `quorate.tasks.data.split_options.SplitOptions`.
         is_proven: whether the run has a proof. Its seed then follows from the data, so tables are split with seed 0.
         encryption_library: the library of homomorphic encryption with which a stored run began.
-        has_default_cohort: whether the program has a `cohort` that was not given, which is at most all workers.
+        has_default_cohort: whether the program's `cohort` is a default, which is capped at the number of workers.
     """
 
     name: str
@@ -158,7 +159,7 @@ class Recipe:
     is_proven: bool = field(default=False, compare=False)
 
     def with_workers(self, workers: int) -> Recipe:
-        """Return the recipe for another number of workers; a default cohort that is too large becomes all of them."""
+        """Return the recipe for another number of workers; a default cohort is capped at that number."""
         program = self.tables["program"]
         is_of_all = program["name"] == "regression"
         if self.has_default_cohort and (is_of_all or program.get("cohort", 0) > workers):
@@ -169,7 +170,7 @@ class Recipe:
         """Load the task, and partition its data among the ranks that train.
 
         Args:
-            divided: for a run: if its program divides the model among workers, don't build the whole one.
+            divided: whether to avoid building the whole model if the program splits it across workers, as a run does.
         """
         plan = self.plan(size)
         if not (plan.divided and divided):
@@ -189,7 +190,7 @@ class Recipe:
         return Rand(self.seed)
 
     def poisoned(self, training: Training, size: int | None = None) -> Training:
-        """Return a training in which malicious workers have the data that the [attack] gives them.
+        """Poison the malicious workers' data in place, as the [attack] specifies, and return the prepared task.
 
         Args:
             size: number of ranks; None for the recipe's.
@@ -200,7 +201,7 @@ class Recipe:
         return training
 
     def task(self, data: Path | None) -> Task:
-        """Load the task, of a model that is replicated on all workers; see `training`."""
+        """Load the task, which must have a model that is replicated on all workers; see `training`."""
         task = self._load(data)
         if task.workload:
             raise RecipeError(
@@ -211,7 +212,7 @@ class Recipe:
         return dense
 
     def at_one_site(self) -> Recipe:
-        """Return the recipe that loads a table for a site with all of its files: equal ids in them are one person."""
+        """Return the recipe that loads all of a table's files as one site's data, where equal ids mean one person."""
         if self.tables["task"]["name"] != "table":
             return self
         return replace(self, tables={**self.tables, "partition": {"name": "iid"}})
@@ -221,6 +222,7 @@ class Recipe:
         return self._load(data)
 
     def _load(self, data: Path | None) -> Any:
+        """Load the task and apply the recipe's settings to it: data splits, gradients, buffers and early stopping."""
         seed, held_out = 0 if self.is_proven else self.seed, self.tables["program"].get("held_out", 0.0)
         is_natural = self.tables["partition"]["name"] == "natural"
         with ExitStack() as stack:
@@ -255,7 +257,9 @@ class Recipe:
         return task
 
     def _with_validation_data(self, task: Any) -> tuple[Any, EarlyStoppingSettings]:
-        """Hold out what tuning and early stopping need; the returned settings keep a share that clients hold out."""
+        """Hold out validation data for tuning and early stopping; the returned settings keep what clients must hold
+        out.
+        """
         stopping, tuning = self.early_stopping, self.tables["task"].get(builders.VALIDATION_SHARE)
         if tuning is None and stopping.validation is None:
             return task, stopping
@@ -269,10 +273,10 @@ class Recipe:
         return hold_out(task, stopping.validation, by_owner=by_owner), stopping.model_copy(update={"validation": None})
 
     def with_steps(self, training: PreparedTask, trainers: int | None = None) -> Recipe:
-        """Return the recipe with the number of steps that its epochs take: passes of all workers over all samples.
+        """Return the recipe with `epochs` converted to steps; an epoch is one joint pass of all workers over the data.
 
         Args:
-            trainers: the number of workers that train at first, if it may change later; None for that of `training`.
+            trainers: the initial number of training workers, if it may change later; None for that of `training`.
         """
         if self.epochs is None:
             return self
@@ -282,12 +286,12 @@ class Recipe:
         return replace(self, tables={**self.tables, "program": program}, epochs=None)
 
     def with_task(self, settled: Mapping[str, Any]) -> Recipe:
-        """Return the recipe with settings of its task that followed from the data; see `quorate.tasks.Task`."""
+        """Return the recipe with task settings added that were derived from the data; see `quorate.tasks.Task`."""
         return replace(self, tables={**self.tables, "task": {**self.tables["task"], **settled}}) if settled else self
 
     @cached_property
     def partition(self) -> Partition:
-        """How data is partitioned."""
+        """The function that partitions the data among the workers."""
         table = dict(self.tables["partition"])
         has_own = "seed" in registry.settings(registry.find("partition", table["name"], self.folder))
         seed = None if has_own or "seed" not in table else registry.typed("[partition] `seed`", Seed, table.pop("seed"))
@@ -298,7 +302,7 @@ class Recipe:
 
     @cached_property
     def availability(self) -> Any:
-        """When clients of a simulated federation are available; None for always."""
+        """The model of when a simulated federation's clients are available; None: always."""
         table = self.tables.get("availability")
         if table is None:
             return None
@@ -308,7 +312,7 @@ class Recipe:
 
     @cached_property
     def exchange(self) -> Exchange:
-        """How updates are encoded, transmitted and aggregated; `attacked` adds the malicious workers of a run."""
+        """The `Exchange` that encodes, transmits and aggregates updates; `attacked` adds a run's malicious workers."""
         tables = self.tables
         if self.old_reading and tables["aggregator"]["name"] == "fltrust":
             tables = {**tables, "aggregator": {"count_own": True, **tables["aggregator"]}}
@@ -326,7 +330,7 @@ class Recipe:
         return None if table is None else registry.named(builders.TABLES, "attack")(self, table)
 
     def adversary(self, size: int) -> Adversary | None:
-        """Return who of a number of ranks carries out the [attack]; None if there is none.
+        """Return the adversary that carries out the [attack] in a run of `size` ranks; None without an attack.
 
         Raises:
             RecipeError: if there are not enough ranks.
@@ -335,7 +339,7 @@ class Recipe:
         return None if found is None else found.with_trainers(self.plan(size).trainers)
 
     def attacked(self, exchange: Exchange, size: int) -> Exchange:
-        """Return an exchange among a number of ranks, some of which carry out the [attack]."""
+        """Return the exchange with the [attack]'s malicious workers assigned for a run of `size` ranks."""
         return exchange if exchange.adversary is None else replace(exchange, adversary=self.adversary(size))
 
     @cached_property
@@ -350,11 +354,11 @@ class Recipe:
         return registry.build("program", table, given, self.folder)
 
     def machines(self, stages: int) -> Any:
-        """Return the machines of a pipeline with so many stages; see `quorate.programs.cuts.Pipeline`."""
+        """Return the machines of a pipeline with `stages` stages; see `quorate.programs.cuts.Pipeline`."""
         return registry.named(builders.TABLES, "machines")(self, stages)
 
     def _part(self, kind: str) -> Any:
-        """Return what a table describes that the program takes as an argument."""
+        """Build the component of one kind that the program takes as an argument, from its table."""
         if kind not in self.tables and builders.leaves_training_to_task(self.tables):
             from quorate.training.lr_schedules.constant import constant
             from quorate.training.own_code import NoOptimizer
@@ -365,10 +369,10 @@ class Recipe:
         return builders.part_of(kind, self.tables[kind], self.folder)
 
     def plan(self, size: int) -> Plan:
-        """Return how the program will use a number of ranks.
+        """Return the `Plan` of how the program uses `size` ranks; it is cached.
 
         Raises:
-            RecipeError: if it can't run on so many.
+            RecipeError: if the program can't run on `size` ranks.
         """
         if size not in self._plans:
             sizes.require_workers(size)
@@ -411,12 +415,12 @@ class Recipe:
 
     @property
     def objective(self) -> str:
-        """What the workers minimise together: "samples" for the mean loss of all, "workers" for that of the workers."""
+        """The joint objective: "samples" for the mean loss over all samples, "workers" for the mean over workers."""
         alike = is_robust(self.exchange.aggregator) or self.privacy.noise_multiplier > 0
         return "workers" if alike else self.gradients.objective
 
     def needs_bits(self, size: int) -> bool:
-        """Return whether a simulation must compute ranks one by one, because some results will be recomputed."""
+        """Return whether a simulation must be bit-exact, rank by rank, because some results will be recomputed."""
         return self.plan(size).exact or self.record.commitments == "replies"
 
     def is_exact(self, size: int) -> bool:
@@ -426,7 +430,7 @@ class Recipe:
 
     @property
     def steps(self) -> int | None:
-        """How many steps the program does, if it has such a setting; None while only its epochs are known."""
+        """The program's number of steps; None if it has no such setting, or while only its epochs are known."""
         if self.epochs is not None:
             return None
         steps = self.program.keywords.get("steps") if isinstance(self.program, partial) else None
@@ -465,7 +469,7 @@ class Recipe:
 
 
 def _build_unpacked(build: Callable[[], Any]) -> Any:
-    """Build a model that computes each text by itself, if it would pack them."""
+    """Build a model with sequence packing turned off, if it supports packing."""
     model = build()
     if hasattr(model, "use_plain_path"):
         model.use_plain_path()
@@ -476,7 +480,7 @@ def load(path: Path) -> Recipe:
     """Read a recipe from a TOML file.
 
     Args:
-        path: of the file, or the name of a ready recipe, e.g. `first_run`.
+        path: the path of the file, or the name of a built-in recipe, e.g. `first_run`.
 
     Raises:
         RecipeError: if there is no such file, it is not valid TOML, or a value is wrong.
@@ -487,7 +491,7 @@ def load(path: Path) -> Recipe:
 
 
 def read_text(path: Path) -> tuple[Path, str]:
-    """Return a recipe's file and text; see `load`."""
+    """Return the resolved path and the text of a recipe file; see `load`."""
     path = bundled.file_or_ready("recipe", path)
     if path.suffix == ".py":
         raise RecipeError(
@@ -524,7 +528,7 @@ def parse_tables(text: str, name: str) -> dict[str, Any]:
 
 
 def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
-    """Check a recipe's values, and fill in defaults; see `load`."""
+    """Validate a recipe's tables, fill in defaults, and return the `Recipe`; see `load`."""
     known = ["seed", "workers", *PARTS, *SETTINGS]
     for key in whole:
         if key not in known and key not in OLD_TABLES.values():
@@ -608,7 +612,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
 
 
 def _recorded_where_possible(recipe: Recipe) -> Recipe:
-    """Return a recipe that records at barriers of its program what is possible only there, perhaps more seldom.
+    """Return the recipe with its checkpoint and evaluation intervals rounded up to the program's barriers, as needed.
 
     Federations have few rounds, which take long: by default, the model is evaluated about 50 times.
     """
@@ -622,7 +626,7 @@ def _recorded_where_possible(recipe: Recipe) -> Recipe:
 
 
 def _in_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
-    """Return the table of a program without `epochs`, and their number; `steps` is 1 until it is known."""
+    """Return the program's table without `epochs`, and the number of epochs; `steps` is 1 until it is known."""
     if "steps" in program:
         raise RecipeError("[program] has `steps` and `epochs`", "leave out one of them")
     epochs = registry.typed("[program] `epochs`", int, program["epochs"], "epochs = 10")
@@ -632,7 +636,7 @@ def _in_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
 
 
 def check(recipe: Recipe) -> None:
-    """Build every part of a recipe.
+    """Validate a recipe by building every component and checking that they fit together.
 
     Raises:
         RecipeError: if one can't be built, or they don't fit together.
@@ -656,7 +660,7 @@ def check(recipe: Recipe) -> None:
     has_noise = recipe.privacy.noise_multiplier > 0 or recipe.privacy.example_noise_multiplier > 0
     if recipe.early_stopping.metric is not None and has_noise:
         raise RecipeError(
-            "[early_stopping] chooses a model by measures that have no noise, which differential privacy excludes",
+            "[early_stopping] selects a model by metrics that have no noise, which would break differential privacy",
             "leave out [early_stopping]",
         )
     if recipe.unfreeze.first_steps:

@@ -1,4 +1,4 @@
-"""A recipe as the tables that describe it, without defaults: other strategies are made of them."""
+"""Converts a recipe to its tables without defaults, from which recipes for other strategies are derived."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, filled
 Tables = dict[str, Any]
 
 _KEPT = ("optimizer", "learning_rate")
-"""Tables of a program that others use, too."""
+"""Program tables that are kept when the program is replaced, because other programs use them too."""
 _UNITS: tuple[tuple[tuple[str, ...], Callable[[Any], Any], dict[str, float]], ...] = (
     (("seconds_per_sample", "latency"), seconds, {"us": 1e-6, "ms": 1e-3, "s": 1.0}),
     (("uplink", "downlink"), bytes_per_second, {"Gbit/s": 125e6, "Mbit/s": 125e3}),
 )
-"""How quantities of [cluster] are written."""
+"""For the quantities of [cluster]: their keys, their parser, and the units in which they are written."""
 _REPLACED = (*(kind for kind in OF_PROGRAM if kind not in _KEPT), "program", "codec", "collective", "sparse_collective")
 
 
 def tables_of(recipe: Recipe) -> Tables:
-    """Return the tables that give the same recipe again, without those that hold defaults only."""
+    """Return tables that reproduce the recipe, leaving out those that hold only defaults."""
     whole: Tables = tomllib.loads(recipe.to_toml())
     short = {}
     for key, table in whole.items():
@@ -58,6 +58,7 @@ def cluster_table(cluster: Cluster) -> Tables:
 
 
 def _with_units(table: Tables) -> Tables:
+    """Return a cluster table with times and rates written as texts with units, where that is exact."""
     written = dict(table)
     for keys, read, units in _UNITS:
         for key in keys:
@@ -69,18 +70,18 @@ def _with_units(table: Tables) -> Tables:
 
 
 def with_program(tables: Tables, program: Mapping[str, Any], **more: Any) -> Tables:
-    """Return the tables of another program on the same task, with the same optimizer, data and machines.
+    """Return the tables with the program replaced, keeping the task, optimizer, data and machines.
 
     Args:
-        program: its table.
-        more: tables that it needs.
+        program: the new [program] table.
+        more: further tables that the new program needs.
     """
     kept = {key: table for key, table in tables.items() if key not in _REPLACED}
     return {**kept, "program": dict(program), **{key: table for key, table in more.items() if table}}
 
 
 def written(tables: Tables, comment: str) -> str:
-    """Return tables as a recipe, with a comment in its first lines."""
+    """Format tables as the TOML text of a recipe, with a leading comment."""
     lines = "".join(f"# {escape_controls(line)}\n" for line in comment.splitlines())
     return f"{lines}\n{tomli_w.dumps(tables)}"
 

@@ -1,4 +1,4 @@
-"""What differs in a recipe of the program `regression`: other defaults, and settings that would have no effect."""
+"""Special handling of recipes of the program `regression`: other defaults, and settings that would have no effect."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TASK_WITHOUT_EFFECT = {
     "model": "leave it out: `family` in [program] chooses the model",
     "l2": "ridge = 1.0 in [program] instead",
     "hidden": "leave it out",
-    "class_weights": "leave it out; `threshold` in [task] decides from which probability on the event is predicted",
+    "class_weights": "leave it out; `threshold` in [task] sets the probability above which the event is predicted",
     "preprocessing": "leave it out",
     "weights": "leave it out",
     "skip": "leave it out",
@@ -56,11 +56,11 @@ def add_defaults(whole: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> None:
-    """Refuse what a regression would ignore. Defaults pass, since the recipe in a run's folder has them.
+    """Reject settings that a regression would ignore. Defaults pass, since the recipe in a run folder has them.
 
     Args:
-        tables: The recipe's parts, with their defaults.
-        settings: Its tables of settings, by name.
+        tables: The recipe's component tables, with their defaults.
+        settings: The recipe's tables of settings, by name.
 
     Raises:
         RecipeError: With the table or key.
@@ -77,7 +77,7 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
     unused += [name for name in _SETTINGS_WITHOUT_EFFECT if settings[name] != type(settings[name])()]
     if unused:
         raise RecipeError(
-            f"program `regression` has no use for [{unused[0]}]: it adds up exact sums, and trains nothing by steps",
+            f"program `regression` has no use for [{unused[0]}]: it adds up exact sums, and takes no gradient steps",
             f"leave out [{unused[0]}]",
         )
     for name, keys in _KEYS_WITHOUT_EFFECT.items():
@@ -87,10 +87,10 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
 
 
 def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, rand: Rand) -> list[Tensor]:
-    """Return the natural partition, if it gives each site one owner.
+    """Apply the natural partition, after checking that it gives each site exactly one data owner.
 
     Args:
-        owner: The task's column of owners; "" if each file is one.
+        owner: The task's owner column; "" if each file is one owner.
 
     Raises:
         RecipeError: If the numbers of sites and owners differ, or a row has no owner.
@@ -109,8 +109,8 @@ def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, ran
             " federation need no change"
         )
         raise RecipeError(
-            f"the recipe has {size} workers, but the rows here are of {owners} site{'s' * (owners > 1)}: each file is"
-            " one, or each value of the task's `owner`",
+            f"the recipe has {size} workers, but the rows here belong to {owners} site{'s' * (owners > 1)}: each file,"
+            " or each value of the task's `owner`, is one site",
             f"workers = {owners} at the top of the recipe{more * (owners < size)}",
         )
     return natural(data, size, rand)

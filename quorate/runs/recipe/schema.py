@@ -1,4 +1,4 @@
-"""The schema of recipes: which tables name parts, which of them a program uses, and their defaults."""
+"""The schema of recipes: which tables name components, which of them a program uses, and their defaults."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ANNOTATIONS = {
     "site_period": "quorate.training.sync_periods:Period",
     "site_codec": "quorate.exchange.codecs:Codec",
 }
-"""How programs annotate the arguments that are parts, by the part's table."""
+"""For each component table, the type annotation that marks a program's argument as that component."""
 OF_PROGRAM = tuple(_ANNOTATIONS)
 """Tables that only some programs use."""
 PARTS = (
@@ -67,11 +67,11 @@ DEFAULTS: dict[str, Any] = {
 }
 OF_LISTS = ("codec", "downlink", "activation_codec", "site_codec", "pre_aggregator")
 UNNAMED = ("optimizer", "mesh", "sites")
-"""Tables that name no part of a folder."""
+"""Tables that do not name a component of the registry."""
 
 
 def parts_of(program: Any) -> dict[str, str]:
-    """Return the keyword arguments of a program that are parts, each with the table that describes it."""
+    """Map each keyword argument of a program that is a component to the recipe table that describes it."""
     hints, found = get_type_hints(program), dict[str, str]()
     for name in registry.settings(program):
         for kind, annotation in sorted(_ANNOTATIONS.items(), key=lambda each: each[0] != name):  # its own table first
@@ -82,7 +82,7 @@ def parts_of(program: Any) -> dict[str, str]:
 
 
 def filled(kind: str, table: Any, folder: Path) -> Any:
-    """Return a table, or a list of them, with the defaults of its part's settings."""
+    """Return a component's table, or a list of them, with the defaults of its settings filled in."""
     if isinstance(table, list):
         return [_with_defaults(kind, each, folder) for each in table]
     return dict(table) if kind in UNNAMED else _with_defaults(kind, table, folder)
@@ -106,7 +106,7 @@ def _with_defaults(kind: str, table: Mapping[str, Any], folder: Path) -> dict[st
 
 
 def _dates_as_text(value: Any) -> Any:
-    """Return a value in which the dates of TOML are texts, since recipes are hashed and sent as JSON."""
+    """Return a value with TOML dates converted to strings, since recipes are hashed and sent as JSON."""
     if type(value) is dict:
         return {key: _dates_as_text(each) for key, each in value.items()}
     if type(value) is list:
@@ -115,7 +115,7 @@ def _dates_as_text(value: Any) -> Any:
 
 
 def without_none(value: Any) -> Any:
-    """Return a value without the keys of its mappings that hold None, which TOML has not."""
+    """Recursively remove the dict entries whose value is None, which TOML can't represent."""
     if isinstance(value, Mapping):
         return {key: without_none(each) for key, each in value.items() if each is not None}
     return [without_none(each) for each in value] if isinstance(value, list | tuple) else value
@@ -128,7 +128,7 @@ _MISPLACED = {
         _SERVER,
     ),
     "servers": ("its workers communicate without a server", _SERVER),
-    "backup": ("its workers wait for one another; only a parameter server can go on without the slowest", _SERVER),
+    "backup": ("its workers wait for one another; only a parameter server can continue without the slowest", _SERVER),
     "tau": ("the number of steps between two synchronisations is set in [period]", '[period]\nname = "every"\ntau = 8'),
 }
 
@@ -137,10 +137,10 @@ def refuse_misplaced(table: Mapping[str, Any], settings: Collection[str]) -> Non
     """Refuse a setting in [program] that belongs to another program or table.
 
     Args:
-        settings: those of the program.
+        settings: the names of the program's settings.
 
     Raises:
-        RecipeError: with the right place of the setting.
+        RecipeError: saying where the setting belongs.
     """
     for key, (why, hint) in _MISPLACED.items():
         if key in table and key not in settings:

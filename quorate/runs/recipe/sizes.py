@@ -1,4 +1,4 @@
-"""Refuses numbers in a recipe that are beyond the limits, before anything of their size is built."""
+"""Rejects numbers in a recipe that exceed their limits, before anything of that size is built."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def require_workers(workers: int) -> None:
         RecipeError: with the limit.
     """
     if workers > limits.WORKERS:
-        raise RecipeError(f"a run may have {limits.WORKERS:,} workers, got {workers:,}", "workers = 8")
+        raise RecipeError(f"a run may have at most {limits.WORKERS:,} workers, got {workers:,}", "workers = 8")
 
 
 def require_sizes(whole: Mapping[str, Any]) -> None:
@@ -70,7 +70,7 @@ def require_sizes(whole: Mapping[str, Any]) -> None:
 
 
 def require_cluster(cluster: Cluster) -> None:
-    """Refuse numbers of a cluster, whichever unit they were written in, with which a simulation's clock overflows.
+    """Reject cluster settings, in whichever unit they were written, that would overflow a simulation's clock.
 
     Raises:
         RecipeError: naming the setting and its limit.
@@ -86,7 +86,7 @@ def require_cluster(cluster: Cluster) -> None:
 
 
 def _require_float32(kind: str, key: str, number: float) -> None:
-    """Refuse a number that float32 can't hold. Many settings take infinity for "no limit", so they decide on it."""
+    """Reject a number outside the range of float32; infinity passes for settings where it can mean "no limit"."""
     is_finite = isinstance(number, int) or isfinite(number)
     if abs(number) > limits.LARGEST_FLOAT and (is_finite or key in _FINITE):
         raise RecipeError(
@@ -96,7 +96,7 @@ def _require_float32(kind: str, key: str, number: float) -> None:
 
 
 def require_transformer(task: Mapping[str, Any]) -> None:
-    """Refuse a ready task whose transformer can't be built on this machine, although each of its layers can.
+    """Reject a built-in task whose transformer is too large for this machine's memory, though each layer would fit.
 
     Raises:
         RecipeError: with the memory that it needs.

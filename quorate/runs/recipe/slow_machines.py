@@ -14,9 +14,9 @@ _PER_MACHINE = tuple(name for name in Exceptional.model_fields if name != "ranks
 
 
 def slowest(cluster: Cluster, size: int, rand: Rand) -> list[tuple[int, ...]]:
-    """Return sets of machines that it may pay to leave out: those that compute slowly, have slow links, or either.
+    """Return sets of ranks that may be worth leaving out: those with slow compute, with slow links, or with either.
 
-    They are never more than half of all machines.
+    A set never has more than half of all machines.
     """
     computing = _outliers(mean_speeds(cluster, size, rand))
     links = _outliers([1 / min(cluster.of(rank, "uplink"), cluster.of(rank, "downlink")) for rank in range(size)])
@@ -25,17 +25,18 @@ def slowest(cluster: Cluster, size: int, rand: Rand) -> list[tuple[int, ...]]:
 
 
 def _outliers(values: Sequence[float]) -> set[int]:
+    """Return the indices of the values that exceed 1.5 times the median."""
     return {rank for rank, value in enumerate(values) if value > _CLEARLY * median(values)}
 
 
 def fastest(cluster: Cluster, size: int, rand: Rand) -> int:
-    """Return the first of the machines that compute fastest."""
+    """Return the rank of the machine that computes fastest; the first one in case of a tie."""
     speeds = mean_speeds(cluster, size, rand)
     return speeds.index(min(speeds))
 
 
 def without(cluster: Cluster, size: int, left_out: Sequence[int], rand: Rand) -> Cluster:
-    """Return the cluster of the other machines, which keep their speeds and links, and are numbered anew."""
+    """Return the cluster without the ranks `left_out`; the others keep their speeds and links, and are renumbered."""
     kept, groups = [rank for rank in range(size) if rank not in left_out], dict[str, list[int]]()
     nodes = dict[str, dict[str, object]]()
     for place, rank in enumerate(kept):

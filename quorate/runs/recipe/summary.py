@@ -1,4 +1,4 @@
-"""A recipe in words, as `quorate check` prints it: who takes part, what is sent, who can read it, who attacks."""
+"""Describes a recipe for `quorate check`: who takes part, what is sent, who can read it, and who attacks."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _DETAILS = {
     *("aggregation", "all-reduce", "weights", "samples", "neighbours", "spectral gap", "consensus step", "staleness"),
     *("late replies", "stale replies", "stale gradients", "requests", "encoding"),
 }
-"""Labels of lines that matter to whoever tunes a recipe, not to whoever wants to start it."""
+"""Labels of lines that matter for tuning a recipe, but not for starting it."""
 _USUAL = {("codec", "identity"), ("norm bound", "none"), ("noise", "none")}
 
 
 def essential(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
-    """Return the (label, text) lines that one should know before a run; a line without a label belongs to the last."""
+    """Keep only the (label, text) lines that matter before a run; a line without a label continues the previous one."""
     kept, shown, lines = list[tuple[str, str]](), True, list(lines)
     left_out = _DETAILS | {"visible"} if any(label == "who can read" for label, _ in lines) else _DETAILS
     for label, text in lines:
@@ -31,7 +31,7 @@ def essential(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
 
 
 def summary(recipe: Recipe) -> list[tuple[str, str]]:
-    """Return (label, text) lines on a recipe."""
+    """Return the (label, text) lines with which `quorate check` describes a recipe."""
     exchange, plan, kind = recipe.exchange, recipe.plan(recipe.workers), workloads.of(recipe, recipe.workers)
     properties, name = exchange.properties, recipe.tables["program"]["name"]
     steps = f", {recipe.steps} steps" if recipe.steps is not None else ""
@@ -80,6 +80,7 @@ def collective_name(recipe: Recipe) -> str:
 
 
 def _of_script(recipe: Recipe) -> list[str]:
+    """Return a warning if the task is a script that starts training when it is imported."""
     task = recipe.tables["task"]
     if task["name"] != "script" or not str(task.get("file")).endswith(".py"):
         return []
@@ -90,13 +91,14 @@ def _of_script(recipe: Recipe) -> list[str]:
 
 
 def _weights(recipe: Recipe, federated: bool) -> str:
-    """Return how much each worker counts in an aggregate."""
+    """Describe how workers are weighted in an aggregate: equally, or by their numbers of samples."""
     who = "clients" if federated else "workers"
     alike = f"all {who} count alike, whatever their numbers of samples"
     return alike if recipe.objective == "workers" else "by number of samples"
 
 
 def _faults(recipe: Recipe) -> list[tuple[str, str]]:
+    """Return (label, text) lines on the scheduled faults, and on what happens when a worker leaves."""
     if not recipe.cluster.event:
         return []
     from quorate.runs.engines.simulator import restarts, schedule_of
@@ -111,7 +113,7 @@ def _faults(recipe: Recipe) -> list[tuple[str, str]]:
 
 
 def attack_lines(recipe: Recipe) -> list[tuple[str, str]]:
-    """Return what a recipe's aggregator tolerates, and who attacks it."""
+    """Return (label, text) lines on how many Byzantine workers the aggregator tolerates, and on who attacks."""
     plan, aggregator, lines = recipe.plan(recipe.workers), recipe.exchange.aggregator, []
     f, adversary = configured_f(aggregator), recipe.adversary(recipe.workers)
     if f:

@@ -19,16 +19,16 @@ _TEXTS = (
     *("task.target", "task.column", "task.columns", "task.path", "task.owner", "task.label", "task.key", "task.text"),
     "task.prompt",
 )
-"""Settings whose strings, with all below them, are only compared or shown: they name neither code nor files."""
+"""Settings whose strings, nested ones included, are only compared or displayed: they name neither code nor files."""
 _PATHS = tuple(f"task.{key}" for key in ("file", "folder", "test_file", "test_folder"))
 """Settings that name data files, and never code."""
 
 
 def require_harmless(text: str) -> None:
-    """Refuse a recipe that names code, files or auditors of its own, or sends rows; resolving it would import code.
+    """Reject an untrusted recipe that names its own code, files or auditors, or sends rows; no code is imported.
 
     Args:
-        text: TOML.
+        text: the recipe as TOML.
 
     Raises:
         RunError: naming the setting.
@@ -64,19 +64,19 @@ def require_harmless(text: str) -> None:
 
 
 def own_code(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield place and value of each `module:part` or `file.py:part` outside plain text, and of each program to run."""
+    """Yield (dotted key, value) for each `module:name` or `file.py:name` reference, and each executable to run."""
     for place, value in _strings("", whole, (*_TEXTS, *_PATHS)):
         if ":" in value or (place.endswith(".python") and not re.fullmatch(r"python[0-9.]*", value)):
             yield place, value
 
 
 def files_outside(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield place and value of each path in a recipe that leads outside the data folder."""
+    """Yield (dotted key, value) for each path in a recipe that leads outside the data folder."""
     return ((place, value) for place, value in _strings("", whole, _TEXTS) if _leads_outside(value))
 
 
 def _strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """Yield all strings in a value of TOML, each with its place, except those at or below the skipped places."""
+    """Yield (dotted key, string) for all strings in a TOML value, except those at or below the `skipped` keys."""
     if place in skipped:
         return
     if isinstance(value, str):
@@ -90,5 +90,6 @@ def _strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple
 
 
 def _leads_outside(text: str) -> bool:
+    """Return whether a path is absolute, starts with `~`, or contains `..` or a null character."""
     posix, windows = PurePosixPath(text), PureWindowsPath(text)
     return bool(posix.is_absolute() or windows.anchor or text.startswith("~") or ".." in windows.parts or "\0" in text)

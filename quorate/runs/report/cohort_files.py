@@ -24,6 +24,7 @@ def write_cohort_files(run: Path, study: Study) -> None:
 
 
 def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[object]]:
+    """Yield the CSV header, and one row per cell of the cohort table."""
     yield "variable", "kind", "category", "outcome", "site", "count", "share", "mean", "std"
     for row in cohort.rows:
         for column, cell in zip(cohort.columns, row.cells, strict=True):
@@ -42,6 +43,7 @@ def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[o
 
 
 def _list_points(curves: Sequence[SurvivalCurve]) -> Iterator[Sequence[object]]:
+    """Yield the CSV header, and one row per time point of each survival curve."""
     yield "curve", "time", "survival", "lower", "upper", "at_risk"
     for curve in curves:
         for time, estimate, at_risk in zip(curve.times, curve.survival, curve.at_risk, strict=True):

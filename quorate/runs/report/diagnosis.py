@@ -1,4 +1,4 @@
-"""The first thing that a report says: how good the model is, beside what, and why."""
+"""The top of a report: how good the model is compared with its baselines, and why."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TEMPLATE = "runs/report/templates/diagnosis.html"
 
 
 def verdict(record: RunRecord) -> str:
-    """Return the diagnosis of a run; "" if its folder holds none."""
+    """Return the diagnosis of a run as HTML; "" if its folder holds none."""
     found = record.facts.get("diagnosis")
     if not isinstance(found, dict) or not isinstance(found.get("sentence"), str):
         return ""
@@ -26,7 +26,7 @@ def verdict(record: RunRecord) -> str:
 
 
 def baselines(record: RunRecord) -> str:
-    """Return the run's result beside its baselines, and the classes of each worker; "" if they are unknown."""
+    """Return HTML that compares the run's result with its baselines and lists each worker's classes; "" if unknown."""
     found = record.facts.get("diagnosis")
     if not isinstance(found, dict) or not isinstance(found.get("values"), dict):
         return ""
@@ -44,13 +44,13 @@ def baselines(record: RunRecord) -> str:
 
 def _reading(found: Mapping[str, Any], measure: str) -> str:
     text = (
-        f"The {measure} on the test data. A constant guess knows how frequent each answer is in the training data, and"
-        " nothing of the inputs."
+        f"The {measure} on the test data. The constant guess is a baseline that ignores the inputs, and predicts the"
+        " majority class or the mean of the training data."
     )
     if found.get("samples"):
         text += (
-            f" The diagnosis has trained the model again, with about {units.count(found['samples'])} gradients of"
-            " single samples."
+            f" The diagnosis has trained the model again, with about {units.count(found['samples'])} per-sample"
+            " gradients."
         )
     return text
 

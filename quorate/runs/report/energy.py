@@ -25,15 +25,17 @@ COLUMNS = (
 )
 TITLES = ("run", *(column.title for column in COLUMNS), "source")
 READING = (
-    "Modelled: from the power, the prices and the CO2 of a kilowatt-hour in [cluster], or from defaults. Measured: the"
-    " machines' energy was read from their processors, which count other programs, too; the network's is modelled."
+    "Modelled: computed from the power, the prices and the CO2 per kilowatt-hour in [cluster], or from defaults."
+    " Measured: the machines' energy was read from their processors, which count other programs, too; the network's is"
+    " modelled."
 )
 
 
 def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
-    """Return a row per run, an entry per title in `TITLES`; [] if nothing is known, as of runs of older versions.
+    """Return the cells of the energy table: a row per run, an entry per title in `TITLES`; [] if no run has energy
+    data.
 
-    Measured energy is not ranked beside modelled, nor money beside that of another currency.
+    Measured energy is not ranked against modelled energy, nor money against that of another currency.
     """
     sources = [record.result.energy_source for record in records]
     if not any(sources):
@@ -51,13 +53,13 @@ def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
 
 
 def results(records: Sequence[RunRecord]) -> tuple[list[str], list[list[Cell]]]:
-    """Return the heads and rows of the table; it has no money if no run has a price."""
+    """Return the headings and rows of the energy table, without the money column if no run has a price."""
     priced = any("money" in record.result.energy for record in records)
     kept = [place for place, title in enumerate(TITLES) if title != "money" or priced]
     return [TITLES[place] for place in kept], [[row[place] for place in kept] for row in cells(records)]
 
 
 def table(records: Sequence[RunRecord]) -> Table | None:
-    """Return the table for the terminal; None if nothing is known."""
+    """Return the energy table for the terminal; None if no run has energy data."""
     heads, rows = results(records)
     return drawn(heads, rows) if rows else None

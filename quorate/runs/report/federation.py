@@ -72,8 +72,8 @@ def replies(noted: Sequence[Round]) -> Picture:
     outcomes = ", ".join(f"{count(total[fate])} {fate}" for fate in FATES if total[fate]) or "no replies"
     reading = (
         f"Left: the selected clients by the outcome of their request: {outcomes}. Late replies missed the end of the"
-        " round, refused ones were invalid, and clients that are gone did not reply. Right: bytes that the clients have"
-        f" uploaded ({size(float(up[-1]))}) and the server has broadcast ({size(float(down[-1]))})."
+        " round, refused ones were invalid, and clients that are gone did not reply. Right: bytes that the clients"
+        f" have uploaded ({size(float(up[-1]))}) and the server has broadcast ({size(float(down[-1]))})."
     )
     if width > 1:
         reading += f" Each bar is the mean of {width} rounds."
@@ -81,6 +81,7 @@ def replies(noted: Sequence[Round]) -> Picture:
 
 
 def _reasons(noted: Sequence[Round]) -> str:
+    """Return a sentence that lists the most frequent replies that no correct client would send; "" if none."""
     found: dict[tuple[int, str], int] = {}
     for client, why in ((client, why) for each in noted for client, why, hostile in each.why if hostile):
         found[client, why] = found.get((client, why), 0) + 1
@@ -128,11 +129,11 @@ def participation(noted: Sequence[Round], n: int) -> Picture:
 
 
 def served(known: Clients) -> Picture:
-    """Draw the distribution of a measure among clients, and federated against local-only training by client."""
+    """Draw a metric's distribution over the clients, and each client's federated against its local-only result."""
     title = f"Results by client: {known.measure}"
     found = {name: values[np.isfinite(values)] for name, values in known.values.items()}
     if not len(found["federated"]):
-        return Picture(title, None, "There is nothing to draw: no client has data to be measured on.")
+        return Picture(title, None, "There is nothing to draw: no client has data to evaluate on.")
     figure = frame(height=380)
     both = np.isfinite(known.values["federated"]) & np.isfinite(known.values["alone"])
     figure.set_subplots(rows=1, cols=2 if both.any() else 1, horizontal_spacing=0.09)
@@ -146,7 +147,7 @@ def served(known: Clients) -> Picture:
             hovertemplate=f"{name}: %{{y:.0%}} of the clients have at most %{{x:.4g}}<extra></extra>", row=1, col=1,
         )  # fmt: skip
     figure.update_xaxes(title_text=f"a client's {known.measure}", row=1, col=1)
-    figure.update_yaxes(title_text="share of clients", tickformat=".0%", range=[0, 1.02], row=1, col=1)
+    figure.update_yaxes(title_text="percentage of clients", tickformat=".0%", range=[0, 1.02], row=1, col=1)
     reading = (
         "Left: the cumulative distribution over the clients. A curve further to the"
         f" {'right' if known.rises else 'left'} is better; a steeper one is fairer."
@@ -168,14 +169,14 @@ def served(known: Clients) -> Picture:
         figure.update_yaxes(title_text="federated", row=1, col=2)
         worse = int(((y < x) if known.rises else (y > x)).sum())
         reading += (
-            f" Right, each client that was trained alone, too: {'below' if known.rises else 'above'} the dotted line,"
-            f" {count(worse)} of {count(len(x))} have a better figure alone. On few test samples, that may be chance."
+            f" Right: each client that also trained alone; {'below' if known.rises else 'above'} the dotted line,"
+            f" {count(worse)} of {count(len(x))} have a better result alone. With few test samples, that may be chance."
         )
     return Picture(title, figure, reading)
 
 
 def _thinned(values: Floats) -> Floats:
-    """Return at most 1,000 of ordered values, evenly spread, with both ends."""
+    """Return at most 1,000 evenly spaced values of a sorted array, including both ends."""
     return values if len(values) <= 1000 else values[np.linspace(0, len(values) - 1, 1000).round().astype(int)]
 
 
@@ -197,10 +198,10 @@ def labels(held: Floats, n: int) -> Picture:
         zmin=0,
         zmax=100,
         colorscale="Viridis_r",
-        colorbar={"title": {"text": "% of a client's"}, "outlinewidth": 0, "thickness": 14},
+        colorbar={"title": {"text": "% of samples"}, "outlinewidth": 0, "thickness": 14},
         hoverongaps=False,
         xgap=1,
-        hovertemplate="client %{x}: %{customdata} samples of class %{y}, %{z:.3g} % of its own<extra></extra>",
+        hovertemplate="client %{x}: %{customdata} samples of class %{y}, %{z:.3g} % of its samples<extra></extra>",
     )
     figure.update_xaxes(title_text="client", type="category", tickangle=0, nticks=26)
     figure.update_yaxes(title_text="class", type="category", nticks=20)
@@ -233,9 +234,9 @@ def privacy(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     figure.update_yaxes(title_text=measure)
     whom = "a client took part" if spent == "epsilon" else "an example is among a client's data"
     reading = (
-        f"The smaller epsilon is, the less the model reveals about whether {whom}. It is that of the client that has"
-        f" spent most, in other runs on the same ledger, too: {plain(float(pairs[-1, 0]))} in the end. Losses and other"
-        " metrics in this report have no noise."
+        f"The smaller epsilon is, the less the model reveals about whether {whom}. The figure shows the epsilon of the"
+        f" client that has spent most, including other runs on the same ledger: {plain(float(pairs[-1, 0]))} in the"
+        " end. Losses and other metrics in this report have no noise."
     )
     return Picture("Differential privacy", figure, reading)
 
@@ -259,7 +260,7 @@ def drift(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     figure.update_xaxes(title_text="rounds", rangemode="tozero")
     figure.update_yaxes(title_text="L2 norm", rangemode="tozero")
     sizes = pairs[-1, 1:]
-    last = f" In the last round it is {plain(float(sizes[0] / sizes[1]))}." if sizes[1] > 0 else ""
+    last = f" In the last round, the ratio is {plain(float(sizes[0] / sizes[1]))}." if sizes[1] > 0 else ""
     reading = (
         "If all clients agree, the norm of their mean update equals the mean of their norms. The larger the ratio, the"
         f" more their updates cancel out: client drift.{last}"

@@ -1,6 +1,6 @@
-"""A learning curve of several runs as a figure for a paper, in SVG or PDF: runs that differ in their seeds are a band.
+"""Draws the learning curves of several runs as an SVG or PDF figure for a paper; different seeds form a band.
 
-It is as wide as a column of text, with the fonts and lines of print.
+The figure is as wide as a column of text, with fonts and lines for print.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ AXES = {cost.title.split()[0]: cost for cost in COSTS}
 
 
 def require_format(path: Path) -> None:
-    """Refuse a file of a format that can't be written, and a missing library.
+    """Reject a path that ends neither in .svg nor in .pdf, and check that matplotlib is installed.
 
     Raises:
-        RecipeError: with those that can be, or how to install it.
+        RecipeError: with the supported formats, or how to install matplotlib.
     """
     if path.suffix not in _FORMATS:
         raise RecipeError(f"a figure can't be written to `{path}`", f"`{path.with_suffix('.pdf')}`, or .svg")
@@ -44,19 +44,19 @@ def require_format(path: Path) -> None:
 
 
 def write(folders: Sequence[Path], to: Path, measure: str | None = None, against: str = "steps") -> Path:
-    """Write a figure, and return its path; its ending says the format.
+    """Write a figure of the runs' learning curves, and return its path; the file extension selects the format.
 
     Args:
-        folders: of runs.
+        folders: the run folders.
         measure: a column of `metrics.jsonl`; None: the accuracy or, if there is none, the loss on the test data.
         against: a key of `AXES`.
 
     Raises:
-        QuorateError: if a folder is no run folder, no run has the measure, or the file can't be written.
+        QuorateError: if a folder is not a run folder, no run has the metric, or the file can't be written.
     """
     require_format(to)
     if against not in AXES:
-        raise RecipeError(f"`{against}` is no axis", suggestion(against, AXES))
+        raise RecipeError(f"`{against}` is not a known axis", suggestion(against, AXES))
     records = [load(folder) for folder in folders]
     if all(record.is_regression for record in records):
         raise RecipeError(
@@ -65,7 +65,7 @@ def write(folders: Sequence[Path], to: Path, measure: str | None = None, against
     known = list(dict.fromkeys(key for record in records for point in record.metrics for key in point))
     measure = measure or ("accuracy" if "accuracy" in known else "test_loss")
     if measure not in known:
-        raise RecipeError(f"no run has a measure `{measure}`", suggestion(measure, known) if known else None)
+        raise RecipeError(f"no run has a metric `{measure}`", suggestion(measure, known) if known else None)
     try:
         to.parent.mkdir(parents=True, exist_ok=True)
         beside = to.with_name(f".{to.name}.{os.getpid()}.part")
@@ -77,7 +77,7 @@ def write(folders: Sequence[Path], to: Path, measure: str | None = None, against
 
 
 def methods_of(records: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
-    """Return runs by method: those whose recipes differ in nothing but their seeds are of one."""
+    """Group runs by method name; runs whose recipes differ only in their seeds belong to the same method."""
     groups = dict[str, list[RunRecord]]()
     for name, record in zip(name_methods(records), records, strict=True):
         groups.setdefault(name, []).append(record)
@@ -97,7 +97,7 @@ def _mark_unfinished(name: str, runs: Sequence[RunRecord]) -> str:
 
 
 def _drawn(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: str, kind: str) -> bytes:
-    """Return the content of the file."""
+    """Draw the learning curves with matplotlib, and return the bytes of the SVG or PDF file."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 

@@ -1,8 +1,8 @@
 """The figures of a run: learning curves, and what each worker did, when, and with whom it communicated.
 
-Each metric is drawn against steps, time and traffic: what is best per step is often not best per second or per byte. Of
-thousands of workers at most `SHOWN` are drawn one by one, evenly spread over the ranks and always with the first and
-the last; the matrix of traffic adds neighbouring ranks up into at most `CELLS` rows.
+Each metric is drawn against steps, time and traffic: what is best per step is often not best per second or per byte. At
+most `SHOWN` workers are drawn individually, evenly spread over the ranks and always including the first and the last;
+the traffic matrix sums neighbouring ranks into at most `CELLS` rows.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class Picture:
     """One figure of the report.
 
     Args:
-        title: plain text.
-        figure: None if there is nothing to draw.
-        reading: plain text: how to read the figure, or why there is none.
+        title: the title, as plain text.
+        figure: the plotly figure; None if there is nothing to draw.
+        reading: the caption, as plain text: how to read the figure, or why there is none.
         wide: whether the figure takes the whole width of the page.
-        numbers: what it shows as a table, for readers who can't see it: headings, and rows; () if that is not possible.
+        numbers: the figure's data as a table of headings and rows, for readers who can't see it; () if there is none.
     """
 
     title: str
@@ -43,7 +43,7 @@ class Picture:
 
 
 def frame(height: int) -> go.Figure:
-    """Return an empty figure in the report's looks; its width follows the page, `height` is in pixels."""
+    """Return an empty figure in the report's style; its width follows the page, `height` is in pixels."""
     grid: dict[str, object] = {
         "gridcolor": "#e8eaee",
         "zerolinecolor": "#d4d8de",
@@ -78,7 +78,7 @@ ONE = Unit("", 1.0)
 
 @dataclass(frozen=True)
 class Cost:
-    """A horizontal axis: the key in `metrics.jsonl`, what to call it, and its unit for a given range."""
+    """A horizontal axis: its key in `metrics.jsonl`, its title, and a function that picks its unit for a range."""
 
     key: str
     title: str
@@ -102,10 +102,10 @@ class Curve:
 
 
 def curves(records: Sequence[RunRecord], names: Sequence[str]) -> Picture:
-    """Draw accuracy, loss and other metrics of all runs, a row per metric and a column per cost.
+    """Draw accuracy, loss and other metrics of all runs: a row per metric, and a column each for steps, time and bytes.
 
     Args:
-        names: of the runs; those of equal names are of one method, such as several seeds, and drawn as a band.
+        names: the names of the runs; runs with the same name, such as several seeds, are drawn as one band.
     """
     title = "Learning curves"
     rows, rounds = _rows(records), all(record.federated for record in records)
@@ -134,7 +134,7 @@ def curves(records: Sequence[RunRecord], names: Sequence[str]) -> Picture:
 
 
 HEIGHT, MARGINS = 250, 70
-"""Of a row of charts, and above and below all, in pixels."""
+"""The height of one row of charts, and the total margin above and below all rows, in pixels."""
 _MAGNITUDES = 20.0  # ratio of losses from which on their axis is logarithmic
 
 
@@ -158,7 +158,9 @@ def _lines(
 
 
 def _guess(records: Sequence[RunRecord], row: str, end: float) -> list[go.Scatter]:
-    """Return a line for a constant guess, if it is the same for all runs; [] for other metrics than the diagnosed."""
+    """Return a line for the constant baseline, if it is the same for all runs; [] unless `row` is the diagnosed
+    metric.
+    """
     found = [record.facts.get("diagnosis") for record in records]
     known = [each for each in found if isinstance(each, dict) and isinstance(each.get("values"), dict)]
     values = {each["values"].get("a constant guess") for each in known if row in str(each.get("measure"))}
@@ -173,7 +175,7 @@ GUESS = "constant guess"
 
 
 def _spans_magnitudes(records: Sequence[RunRecord]) -> bool:
-    """Return whether a linear axis would show nothing but the first steps."""
+    """Return whether the losses span more than a factor of 20, so that their axis should be logarithmic."""
     values = [point[key] for record in records for point in record.metrics for key in LOSSES if key in point]
     finite = [value for value in values if math.isfinite(value)]
     return bool(finite) and min(finite) > 0 and max(finite) > _MAGNITUDES * min(finite)
@@ -195,7 +197,7 @@ def _label(figure: go.Figure, rows: int) -> None:
 def _numbers(
     methods: Mapping[str, Sequence[RunRecord]], rows: Mapping[str, Sequence[Curve]], rounds: bool
 ) -> list[list[str]]:
-    """Return the curves as a table: of one run at some steps, of several at their ends."""
+    """Return the curves as a table: for one run, its values at some steps; for several, their final values."""
     parts = [part for each in rows.values() for part in each]
     if sum(map(len, methods.values())) > 1:
         heads = ["run", *(part.title for part in parts)]
@@ -208,11 +210,11 @@ def _numbers(
 
 
 ROWS = 12
-"""Of the table of a learning curve, at most."""
+"""The largest number of rows in the table of a learning curve."""
 
 
 def _last(runs: Sequence[RunRecord], key: str) -> str:
-    """Return the last value of a metric; of several runs, its mean and range."""
+    """Format the last value of a metric; for several runs, its mean and range."""
     found = [y[-1] for _, y in (curve_of(run, key, "step") for run in runs) if len(y)]
     if len(found) < 2:
         return plain(found[0] if found else None)
@@ -241,17 +243,17 @@ DECILES = (("clients_worst_decile", "worst decile of clients"), ("clients_best_d
 OF_FEDERATIONS = {"clients", "step_norm", "client_norm", "checked", "proof_tolerance"} | {
     f"{who}_{what}" for who in ("clients", "alone", "pooled") for what in ("mean", "worst_decile", "best_decile")
 }
-"""Metrics that have pictures or tables of their own."""
+"""Metrics of federations that have their own figures or tables."""
 KNOWN = {"step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "accuracy", "ranks"}
 
 
 def _often(records: Sequence[RunRecord]) -> bool:
-    """Return whether clients' accuracies were measured in the middle of a run, too."""
+    """Return whether the clients' accuracies were also evaluated during a run, not only at its end."""
     return any(sum(DECILES[0][0] in point and "accuracy" in point for point in each.metrics) > 1 for each in records)
 
 
 def curve_of(record: RunRecord, key: str, cost: str) -> tuple[Floats, Floats]:
-    """Return the finite values of a metric and what they had cost; evenly thinned out if they are very many."""
+    """Return (x, y): a metric's finite values against the column `cost`, subsampled evenly if there are very many."""
     points = [(point[cost], point[key]) for point in record.metrics if key in point]
     pairs = np.array(points, dtype=np.float64).reshape(-1, 2)
     pairs = pairs[np.isfinite(pairs).all(axis=1)]
@@ -308,13 +310,13 @@ PAINT = {"computing": "#0072b2", "sending": "#e69f00", "waiting": "#c9ced6"}
 
 
 def pictures(trace: Trace, *, virtual: bool, federated: bool = False) -> list[Picture]:
-    """Draw the workers of a trace; of a federation, its clients and, last, its server."""
+    """Draw the timeline, times and traffic of a trace's workers; in a federation, the last one is the server."""
     drawn = [timeline(trace, virtual=virtual), times(trace), traffic(trace), matrix(trace)]
     return [_of_clients(picture, trace.size - 1) for picture in drawn] if federated else drawn
 
 
 def _of_clients(picture: Picture, server: int) -> Picture:
-    """Write clients for workers; the last one is the server."""
+    """Return the figure with "worker" and "rank" reworded for clients, and a note on which number is the server."""
     figure, words = picture.figure, {"workers": "clients", "worker": "client", "ranks": "numbers", "rank": "number"}
     title, reading = picture.title, picture.reading
     for word, other in words.items():
@@ -405,7 +407,7 @@ def traffic(trace: Trace) -> Picture:
 
 
 def matrix(trace: Trace) -> Picture:
-    """Draw the bytes from each row's workers to each column's."""
+    """Draw a heatmap of the bytes sent from each worker (row) to each worker (column)."""
     title = "Traffic between workers"
     if not len(trace.links):
         return Picture(title, None, "There is nothing to draw: no messages were sent between workers.")
@@ -445,11 +447,12 @@ def matrix(trace: Trace) -> Picture:
 
 
 def spread(n: int, at_most: int = SHOWN) -> list[int]:
-    """Return at most so many of range(n), evenly spread, with both ends."""
+    """Return up to `at_most` evenly spaced indices of range(n), including both ends."""
     return list(range(n)) if n <= at_most else [round(i * (n - 1) / (at_most - 1)) for i in range(at_most)]
 
 
 def _bars(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: float, sign: str) -> go.Figure:
+    """Draw a bar chart per worker from {name: (values, colour)}, with the values divided by the unit `worth`."""
     chosen = spread(len(trace.workers))
     shown = [trace.workers[i] for i in chosen]
     labels = [str(worker.rank) for worker in shown]
@@ -471,9 +474,9 @@ def _bars(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: flo
 
 
 def _stretches(trace: Trace, shown: Floats, end: float) -> dict[str, list[Floats]]:
-    """Return per kind and row the intervals to draw: (m, 3), row, first and last second.
+    """Return the intervals to draw, by kind and row: arrays (m, 3) of row, start and end in seconds.
 
-    Intervals that touch become one, and if they are very many, so do those with gaps too small to be seen.
+    Intervals that touch are merged; if there are very many, so are those with gaps too small to see.
     """
     for gap in (0.0, end / 4000, end / 1000, end / 250):
         found = {
@@ -486,6 +489,7 @@ def _stretches(trace: Trace, shown: Floats, end: float) -> dict[str, list[Floats
 
 
 def _merged(row: int, intervals: Floats, gap: float) -> Floats:
+    """Merge intervals (m, 2) that are at most `gap` apart, and return them as (k, 3): row, start, end."""
     intervals = intervals[intervals[:, 1] > intervals[:, 0]]
     intervals = intervals[intervals[:, 0].argsort(kind="stable")]
     if not len(intervals):
@@ -497,7 +501,7 @@ def _merged(row: int, intervals: Floats, gap: float) -> Floats:
 
 
 def _first_view(trace: Trace, shown: Floats, end: float) -> float:
-    """Return the second up to which the busiest row shows about `AT_ONCE` intervals."""
+    """Return the end, in seconds, of the initial view, in which the busiest row shows about `AT_ONCE` intervals."""
     starts = [rows[rows[:, 0] == rank, 1] for rank in shown for rows in trace.intervals.values()]
     crowded = [float(np.sort(row)[AT_ONCE]) for row in starts if len(row) > 2 * AT_ONCE]
     return min([view for view in crowded if view > 0], default=end)
@@ -522,4 +526,5 @@ def _timeline_reading(trace: Trace, known: int, shown: int, end: float, view: fl
 
 
 def _shown_note(n: int) -> str:
+    """Return a sentence that says that only some of the `n` workers are shown; "" if all are."""
     return f" Shows {SHOWN} of {count(n)} workers, evenly spread over the ranks." if n > SHOWN else ""

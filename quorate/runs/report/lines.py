@@ -1,4 +1,4 @@
-"""Lines of charts: several curves of one method, such as one a seed, as a band, and labels where lines end."""
+"""Chart lines: bands that combine several curves of one method, such as one per seed, and labels at line ends."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _OPACITY = 0.18
 
 @dataclass(frozen=True)
 class Band:
-    """Several curves of one method.
+    """The mean and range of several curves of one method.
 
     Args:
-        x: (m,), where any of them has a point, as far as all go.
-        mean: (m,), of the curves, each of which is linear between its points.
+        x: (m,), the positions at which any curve has a point, within the range that all curves cover.
+        mean: (m,), the mean of the curves, each linearly interpolated.
         low: (m,), the smallest value; `high` is the largest one.
-        curves: their number.
+        curves: the number of curves.
     """
 
     x: Floats
@@ -40,7 +40,7 @@ def band(curves: Sequence[tuple[Floats, Floats]]) -> Band:
     """Return several curves of one method, such as those of several seeds, as their mean and range.
 
     Args:
-        curves: x, ascending, and y of each; finite, with at least one point.
+        curves: the (x, y) of each curve, with x ascending; finite, with at least one point.
     """
     if len(curves) == 1:
         ((x, y),) = curves
@@ -57,7 +57,7 @@ def band(curves: Sequence[tuple[Floats, Floats]]) -> Band:
 
 
 def drawn(found: Band, colour: str, dotted: bool = False) -> list[go.Scatter]:
-    """Return the mean of a band as a line, before it the range as an area, if there are several curves."""
+    """Return the plotly traces of a band: its range as an area if it has several curves, then its mean as a line."""
     few = len(found.x) <= 60 and not dotted
     spread = "" if found.curves == 1 else f"<br>mean of {found.curves}"
     line = go.Scatter(
@@ -85,11 +85,11 @@ def drawn(found: Band, colour: str, dotted: bool = False) -> list[go.Scatter]:
 
 
 def label_ends(figure: go.Figure, row: int, column: int, height: float) -> None:
-    """Write the names of a chart's lines where they end, in their colours, and none upon another.
+    """Label a chart's lines at their right ends, in their colours and without overlaps.
 
     Args:
         row, column: the chart's place in the figure.
-        height: of the chart, in pixels.
+        height: the height of the chart, in pixels.
     """
     chart = figure.get_subplot(row, column)
     across, up = (axis.plotly_name.replace("axis", "") for axis in (chart.xaxis, chart.yaxis))
@@ -120,10 +120,10 @@ def label_ends(figure: go.Figure, row: int, column: int, height: float) -> None:
 
 
 def apart(places: Sequence[float], gap: float = _LINE) -> list[float]:
-    """Return ascending places of labels, moved apart by as little as is needed, around their common middle.
+    """Move ascending label positions apart, as little as needed and around their common centre.
 
     Args:
-        gap: between two.
+        gap: the smallest distance between two labels.
     """
     groups = [[place] for place in places]
     i = 0
@@ -142,7 +142,7 @@ def _middle(group: Sequence[float]) -> float:
 
 
 def shortened(name: str) -> str:
-    """Return a name, which is HTML-escaped already, as a label."""
+    """Truncate an HTML-escaped name to the length of a label, with an ellipsis."""
     text = html.unescape(name)
     return name if len(text) <= _LETTERS else html.escape(f"{text[: _LETTERS - 1]}\N{HORIZONTAL ELLIPSIS}", quote=False)
 

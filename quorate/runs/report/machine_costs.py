@@ -13,7 +13,7 @@ from quorate.runs.report.table import Cell, Column, drawn, ranked
 
 
 def cost(record: RunRecord, role: str, measure: str) -> float | None:
-    """Return the mean cost of a run to each "worker" or "server"; None if it is unknown, or there is none."""
+    """Return a run's mean cost `measure` per "worker" or "server"; None if it is unknown, or there is no such role."""
     return record.result.costs.get(role, {}).get(measure)
 
 
@@ -24,28 +24,29 @@ def _column(title: str, full: str, role: str, measure: str, write: Callable[[flo
 COLUMNS = (
     _column("up", "sent by a client", "worker", "sent_bytes", units.size),
     _column("down", "received by a client", "worker", "received_bytes", units.size),
-    _column("computes", "that a client computes", "worker", "computing_seconds", units.seconds),
+    _column("computes", "compute time of a client", "worker", "computing_seconds", units.seconds),
     _column("samples", "samples whose gradient a client computes", "worker", "samples", units.count),
     _column("memory", "a client's parameters", "worker", "parameter_bytes", units.size),
-    _column("server computes", "that the server computes", "server", "computing_seconds", units.seconds),
+    _column("server computes", "compute time of the server", "server", "computing_seconds", units.seconds),
 )
 TITLES = ("run", *(column.title for column in COLUMNS))
 READING = (
-    "Each client, or worker that has data, on average. Samples: how many gradients of single samples it computes; one"
-    " of a part of the model counts by its share of the multiplications. Memory: of the parameters that it holds."
+    "Averages per client, or per worker that has data. Samples: the number of per-sample gradients that it computes; a"
+    " gradient of part of the model counts in proportion to its multiplications. Memory: the size of the parameters"
+    " that it holds."
 )
 
 
 def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
-    """Return a row per run, an entry per title in `TITLES`; [] if nothing is known, as of runs of older versions."""
+    """Return the cells of the cost table: a row per run, an entry per title in `TITLES`; [] if no run has costs."""
     return ranked(records, COLUMNS) if any(record.result.costs for record in records) else []
 
 
 def table(records: Sequence[RunRecord]) -> Table | None:
-    """Return the table for the terminal; None if nothing is known."""
+    """Return the table of costs per machine for the terminal; None if no run has costs."""
     rows = cells(records)
     if not rows:
         return None
     shown = drawn(TITLES, rows)
-    shown.caption = "each client, or worker that has data, on average"
+    shown.caption = "averages per client, or per worker that has data"
     return shown

@@ -19,7 +19,7 @@ _KEYS = 3  # settings in a name, unless more are needed to tell the methods apar
 
 
 class RunIdentity(NamedTuple):
-    """What tells a run from others.
+    """The properties that distinguish a run from other runs.
 
     Args:
         name: the name of the run's folder.
@@ -53,7 +53,7 @@ def name_runs(records: Sequence[RunIdentity]) -> list[str]:
 
 
 def mask_objects(recipe: str) -> str:
-    """Return a recipe's text without the numbers of objects from a program's memory, which differ in every run."""
+    """Return a recipe's text without the numbers of in-memory objects, which differ in every run."""
     return re.sub(r"quorate\.runs\.recipe\.given:(\w+)_\d+", r"own \1", recipe)
 
 
@@ -78,9 +78,10 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
 
 
 def _choose_keys(settings: Sequence[_Settings]) -> list[str]:
-    """Return the keys that tell all settings apart, and further differing ones while the name stays short."""
+    """Return the keys that distinguish all runs' settings, plus further differing keys while the name stays short."""
 
     def count_groups(keys: Sequence[str]) -> int:
+        """Return the number of distinct value combinations that the runs have for these keys."""
         return len({tuple(each.get(key) for key in keys) for each in settings})
 
     differing = [key for key in dict.fromkeys(key for each in settings for key in each) if count_groups([key]) > 1]
@@ -95,7 +96,9 @@ def _choose_keys(settings: Sequence[_Settings]) -> list[str]:
 
 
 def _format_setting(key: str, value: str, among: Sequence[str]) -> str:
-    """Return a component's name alone, and another setting with the last part of its key if that is unambiguous."""
+    """Format a setting for a method's name: a component by its name, others as `key=value` with a short key if
+    unique.
+    """
     last = key.rpartition(".")[2]
     if last == "name":
         return value

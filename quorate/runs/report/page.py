@@ -42,8 +42,8 @@ def write_report(
     Args:
         folders: run folders; several are compared.
         to: the HTML file; it is replaced atomically.
-        target: a measure and its level; the report compares what each run took to reach it.
-        leaks: what each run reveals, if they were audited.
+        target: a metric and its level; the report compares what each run needed to reach it.
+        leaks: the leakage findings of each run, if they were audited.
 
     Raises:
         QuorateError: if a folder is no run folder or damaged, or the file can't be written.
@@ -56,7 +56,7 @@ def write_report(
 
 
 def written(text: str, to: Path) -> Path:
-    """Write a page atomically, and return its path.
+    """Write a text file, such as a page, atomically, and return its path.
 
     Raises:
         QuorateError: if it can't be written.
@@ -104,7 +104,7 @@ def _page(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[F
 
 
 def _describe(record: RunRecord, label: str) -> dict[str, Any]:
-    """Return what the template shows of each run."""
+    """Return the values that the report's template shows for one run."""
     renamed = {"workers": "clients"} if record.federated else {}
     return {
         "record": record,
@@ -128,18 +128,20 @@ def _render_study(record: RunRecord) -> StudySections | None:
 
 
 def _list_costs(record: RunRecord) -> dict[str, str]:
-    """Return what a regression has cost, by name."""
+    """Return the rounds, bytes and wall time of a regression, formatted and by label."""
     result = record.result
     found = {"rounds of the fit": units.count(result.steps), "bytes sent": units.size(result.bytes)}
     return found | {"wall time": units.seconds(result.wall_seconds)}
 
 
 def _summary(record: RunRecord) -> str:
+    """Describe a run in a few words: its program, number of workers and engine."""
     number, who = _fact(record, "workers"), "client" if record.federated else "worker"
     return f"{_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on {_fact(record, 'engine')}"
 
 
 def _cards(record: RunRecord) -> list[tuple[str, str]]:
+    """Return (label, value) of the key figures that are shown at the top of a single run's report."""
     shown = [
         each for each in columns(None, record.federated) if each.title != "accuracy" or each.get(record) is not None
     ]
@@ -151,7 +153,7 @@ def _table(records: Sequence[RunRecord], target: Target | None) -> str:
     reading = (
         "★ marks the best of the finished runs. The last column shows the first digits of the parameters' SHA-256: if"
         " they are equal, two runs have bit-identical models. Clock: the time of the run, virtual in simulations; wall:"
-        " the time of the real machines; waiting: its share of the workers' time."
+        " the time of the real machines; waiting: the percentage of their time that the workers waited."
     )
     if target is not None:
         reading += f" Until, sent: the clock, and the bytes sent, when the run first reached {target}."
@@ -162,7 +164,7 @@ def _table(records: Sequence[RunRecord], target: Target | None) -> str:
 
 
 def _machine_costs(records: Sequence[RunRecord]) -> str:
-    """Return what each client and the server had to do; "" if it is unknown."""
+    """Return the HTML table of the costs per client and server; "" if they are unknown."""
     from quorate.runs.report import machine_costs
 
     rows = machine_costs.cells(records)
@@ -170,7 +172,7 @@ def _machine_costs(records: Sequence[RunRecord]) -> str:
 
 
 def _energy(records: Sequence[RunRecord]) -> str:
-    """Return the energy of the runs; "" if it is unknown."""
+    """Return the HTML table of the runs' energy; "" if it is unknown."""
     heads, rows = energy.results(records)
     return _section_of_cells("Energy", heads, rows, energy.READING) if rows else ""
 
@@ -178,13 +180,14 @@ def _energy(records: Sequence[RunRecord]) -> str:
 def _section_of_cells(
     title: str, heads: Sequence[str], rows: Sequence[Sequence[Cell]], reading: str, kind: str = "best"
 ) -> str:
-    """Return a table with its explanation; marked entries are of a kind, "best" or "leak"."""
+    """Return an HTML table with its caption; marked cells get the CSS class `kind`, "best" or "leak"."""
     star = "★ " if kind == "best" else ""
     marked = [[Styled(star + cell.text, kind) if cell.best else cell.text for cell in row] for row in rows]
     return Markup(macros().table_section(title, heads, marked, [reading]))
 
 
 def _pictures(record: RunRecord) -> Iterator[Picture]:
+    """Yield a run's optional figures, and the figures of its workers."""
     yield from additions.pictures(record)
     if record.trace is None:
         why = "There is no trace, and so no figures of the workers: the run was stopped before it wrote one."
@@ -194,7 +197,7 @@ def _pictures(record: RunRecord) -> Iterator[Picture]:
 
 
 def section(picture: Picture, numbers: Iterator[int]) -> str:
-    """Return a picture as HTML, with what it shows in words and numbers; `numbers` counts those of the page."""
+    """Render a figure as an HTML section with its caption and data table; `numbers` yields the page's plot ids."""
     if picture.figure is None:
         return str(macros().figure(picture))
     data = Markup(embedded(picture.figure.to_json(engine="json")))
@@ -202,6 +205,7 @@ def section(picture: Picture, numbers: Iterator[int]) -> str:
 
 
 def _fact(record: RunRecord, key: str) -> str:
+    """Format an entry of a run's `run.json` for display."""
     value = record.facts.get(key)
     if key in ("workers", "parameters") and isinstance(value, int):
         return units.count(value)
@@ -215,11 +219,11 @@ _TEMPLATE = "runs/report/templates/page.html"
 
 
 def document(title: str, body: str, charts: bool = True) -> str:
-    """Return a whole page.
+    """Return a whole HTML page from a title and a body.
 
     Args:
-        title: HTML-escaped already, as is the body.
-        charts: the body has some, which need 5 MB of JavaScript.
+        title: the title, already HTML-escaped, as the body is.
+        charts: whether the body has charts, which need 5 MB of JavaScript.
     """
     return render_page(Markup(title), charts=charts, content=[Markup(body)])
 
@@ -237,7 +241,7 @@ def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **va
 
 
 def embedded(value: Any) -> str:
-    """Return JSON for the inside of a script element: nothing in it can end the element or begin a comment."""
+    """Return JSON that is safe inside a script element: nothing in it can end the element or begin a comment."""
     text = value if isinstance(value, str) else json.dumps(value)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")

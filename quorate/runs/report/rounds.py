@@ -31,7 +31,7 @@ class Round:
     """One line of `rounds.jsonl`.
 
     Args:
-        number: counted from 1.
+        number: the round, counted from 1.
         fates: the clients by the outcome of their request.
         why: (client, reason, malicious) of refused replies and failed clients.
         up: bytes of replies.
@@ -52,10 +52,10 @@ class Clients:
     """The content of `clients.json`: arrays with an entry per client, NaN where nothing was measured.
 
     Args:
-        measure: what was measured.
-        rises: whether more of it is better.
-        values: by model.
-        labels: (clients, classes), how many samples of each class the first clients have; none if there are no classes.
+        measure: the name of the metric.
+        rises: whether higher values are better.
+        values: the clients' values of the metric, by model: "federated", "alone" and "pooled".
+        labels: (clients, classes), the first clients' numbers of samples per class; empty if there are no classes.
     """
 
     measure: str
@@ -66,12 +66,12 @@ class Clients:
 
 @dataclass(frozen=True)
 class Compared:
-    """The comparison in `run.json`.
+    """The comparison with local-only and centralised training, as stored in `run.json`.
 
     Args:
-        measure: what was measured.
+        measure: the name of the metric.
         tested_on: the test data of a client, in words.
-        rows: by model, its numbers by name.
+        rows: for each model, its statistics over the clients, by name.
         notes: omissions and failures, in words.
     """
 
@@ -107,7 +107,7 @@ def _round(raw: Mapping[str, Any]) -> Round:
 
 
 def clients(run: Path) -> Clients | None:
-    """Read the result of each client; None if it was not measured.
+    """Read each client's result from `clients.json`; None if the clients were not evaluated.
 
     Raises:
         DataError: if the file is damaged.
@@ -123,7 +123,7 @@ def clients(run: Path) -> Clients | None:
             raise ValueError("lists of different lengths")
         rows = raw["labels"] or []
         if rows and (len({len(row) for row in rows}) != 1 or len(rows[0]) > _CLASSES):
-            raise ValueError("labels that can't be")
+            raise ValueError("invalid label counts")
         labels = np.array([[_amount(value) for value in row] for row in rows], dtype=np.float64)
         return Clients(
             str(raw["measure"]), raw["rises"] is not False, values, labels.reshape(len(rows), -1 if rows else 0)
@@ -133,7 +133,7 @@ def clients(run: Path) -> Clients | None:
 
 
 def compared(facts: Mapping[str, Any]) -> Compared | None:
-    """Return the comparison of a run; None if `run.json` holds none that can be read."""
+    """Parse the comparison with local-only and centralised training; None if `run.json` has no readable one."""
     raw = facts.get("comparison")
     if not isinstance(raw, Mapping):
         return None
@@ -150,7 +150,7 @@ def compared(facts: Mapping[str, Any]) -> Compared | None:
 
 
 def counts(noted: Sequence[Round], fate: str, size: int) -> Floats:
-    """Return how often each client's request had an outcome."""
+    """Count, for each of `size` clients, the rounds in which its request had the outcome `fate`."""
     named = [client for each in noted for client in each.fates[fate] if client < size]
     return np.bincount(np.array(named, dtype=np.int64), minlength=size).astype(np.float64)
 
@@ -161,19 +161,19 @@ def _damaged(path: Path, what: str) -> DataError:
 
 def _client(value: Any) -> int:
     if type(value) is not int or not 0 <= value < _MOST:
-        raise ValueError(f"no client: {str(value)[:40]}")
+        raise ValueError(f"not a client number: {str(value)[:40]}")
     return value
 
 
 def _amount(value: Any) -> float:
     number = _maybe(value)
     if not 0 <= number < math.inf:
-        raise ValueError(f"no amount: {str(value)[:40]}")
+        raise ValueError(f"not a non-negative number: {str(value)[:40]}")
     return number
 
 
 def _maybe(value: Any) -> float:
-    """Return a number, NaN for null and all else that is none."""
+    """Return a finite number as a float, and NaN for anything else."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return math.nan
     number = float(value)

@@ -1,4 +1,4 @@
-"""Reads a run folder that is not trusted: it may be of a killed run, or come from somebody else.
+"""Reads an untrusted run folder: it may belong to a killed run, or come from somebody else.
 
 Only the last line of `metrics.jsonl` may be cut short; any other damage is an error that names the file.
 """
@@ -54,8 +54,9 @@ class Trace:
         workers: one entry per worker, in the order of the file.
         links: (m, 4), a row per link: from rank, to rank, bytes, messages.
         until: end of the recorded timeline, in seconds.
-        intervals: kind -> (m, 3), a row per interval: rank, first and last second.
-        passes: of the first steps of a pipeline: kind -> (m, 5): rank, part, micro-batch, first and last second.
+        intervals: kind -> (m, 3), a row per interval: rank, start and end in seconds.
+        passes: the passes in a pipeline's first steps: kind -> (m, 5): rank, part, micro-batch, start and end in
+            seconds.
     """
 
     size: int
@@ -72,10 +73,10 @@ class Result:
     """The result of a run, or the progress of an unfinished one; None: unknown.
 
     Args:
-        costs: of each "worker" and "server", by name, where known; see `quorate.runs.machine_costs`.
+        costs: the known costs per "worker" and "server", by name; see `quorate.runs.machine_costs`.
         energy: joules, money and grams of CO2, by name, where known; see `quorate.runs.energy`.
         energy_source: "measured" or "modelled".
-        currency: of the money.
+        currency: the currency of the money in `energy`.
     """
 
     accuracy: float | None = None
@@ -96,13 +97,13 @@ class RunRecord:
     """The content of a run folder.
 
     Args:
-        folder: where it was read from; its last part is the run's name.
+        folder: the run folder; its last component is the run's name.
         facts: the entries of `run.json`, except for the result.
         result: the result, or the last known numbers of a run without one.
         recipe: the resolved recipe, or "" if there is none.
         metrics: a mapping per line from a metric's name to its value, without nulls.
-        trace: None for a run that was killed before it wrote one.
-        diverged: the loss on the test data was not finite at the end, which versions before 0.3 called finished.
+        trace: the trace; None for a run that was killed before it wrote one.
+        diverged: whether the final test loss was not finite; versions before 0.3 called such runs finished.
     """
 
     folder: Path
@@ -123,23 +124,23 @@ class RunRecord:
 
     @property
     def status(self) -> str:
-        """What `run.json` says, or "diverged"."""
+        """The run's status in `run.json`, or "diverged" if it finished with a non-finite test loss."""
         status = str(self.facts.get("status"))
         return "diverged" if status == "finished" and self.diverged else status
 
     @property
     def federated(self) -> bool:
-        """Whether it is of a federation, which has rounds and clients."""
+        """Whether the run is a federation, which has rounds and clients."""
         return self.facts.get("federated") is True
 
     @property
     def is_regression(self) -> bool:
-        """Whether it has fitted a regression, which has no learning curves."""
+        """Whether the run fitted a regression, which has no learning curves."""
         return self.facts.get("program") == "regression"
 
     @property
     def virtual(self) -> bool:
-        """Whether its seconds are those of the simulator's clock."""
+        """Whether the run was simulated, so that its times are those of the virtual clock."""
         return self.facts.get("engine") == "simulator"
 
 
@@ -171,7 +172,9 @@ def load(folder: Path) -> RunRecord:
 
 
 def names(records: Sequence[RunRecord]) -> list[str]:
-    """Return a short name for each run, no two alike: its folder's, or its settings if only a time or hash differs."""
+    """Return a short, unique name for each run: its folder's name, or its settings if folders differ only by a
+    suffix.
+    """
     chosen = _name_by_settings(records) or [_STARTED.sub("", record.name) for record in records]
     if len(records) == 1 or len(set(chosen)) < len(chosen):
         chosen = [record.name for record in records]
@@ -195,7 +198,7 @@ def line_names(records: Sequence[RunRecord]) -> list[str]:
 
 
 def _name_by_settings(records: Sequence[RunRecord]) -> list[str]:
-    """Return each run's settings and, if needed, its seed; [] if the folders have better names."""
+    """Name each run by its settings and, if needed, its seed; [] if the folders have better names."""
     stems = [_STARTED.sub("", record.name) for record in records if _STARTED.search(record.name)]
     if len(set(stems)) == len(stems) and not any(_HASHED.search(record.name) for record in records):
         return []
@@ -210,12 +213,12 @@ def _name_by_settings(records: Sequence[RunRecord]) -> list[str]:
 def _damaged(path: Path, what: str) -> DataError:
     hint = "repeat the run, or copy its folder again"
     if path.name == "trace.json":
-        hint = f"remove `{path}` to see the report without the pictures of the workers"
+        hint = f"remove `{path}` to see the report without the figures of the workers"
     return DataError(f"`{path}` is damaged: {what}", hint)
 
 
 def text_of(path: Path) -> str:
-    """Return the text of a file, whatever its encoding."""
+    """Read a file as UTF-8, with invalid bytes replaced; raise DataError if it can't be read."""
     try:
         return path.read_bytes().decode("utf-8", errors="replace")
     except OSError as error:
@@ -230,6 +233,7 @@ def _parsed(path: Path) -> Any:
 
 
 def _object(value: Any, path: Path) -> dict[str, Any]:
+    """Return a JSON value if it is an object; otherwise raise DataError for the file at `path`."""
     if not isinstance(value, dict):
         raise _damaged(path, f"an object was expected, got {str(value)[:40]}")
     return value
@@ -245,6 +249,7 @@ def _number(value: Any) -> float | None:
 
 
 def _required(value: Mapping[str, Any], key: str, path: Path) -> float:
+    """Return `value[key]` if it is a finite number of at least 0; otherwise raise DataError for the file at `path`."""
     number = _number(value.get(key))
     if number is None or not 0 <= number < math.inf:
         raise _damaged(path, f"`{key}` must be a number of at least 0, got {value.get(key)!r}")
@@ -252,7 +257,7 @@ def _required(value: Mapping[str, Any], key: str, path: Path) -> float:
 
 
 def _metrics(path: Path) -> tuple[tuple[Mapping[str, float], ...], bool]:
-    """Return the points of all lines, and whether the last loss on the test data is null: it was not finite."""
+    """Return the numeric values of each line of a metrics file, and whether the last test loss was not finite."""
     points, diverged = list[Mapping[str, float]](), False
     hint = "repeat the run, or copy its folder again"
     for raw in read_records(path, lambda line: _object(line, path), "is not valid JSON", hint):
@@ -290,7 +295,10 @@ def _costs(raw: Any, path: Path) -> dict[str, dict[str, float]]:
 
 
 def _progress(points: Sequence[Mapping[str, float]]) -> Result:
+    """Build the `Result` of an unfinished run from the last recorded value of each metric."""
+
     def last(*keys: str) -> float | None:
+        """Return the most recent recorded value of any of these metrics; None if there is none."""
         return next((point[key] for point in reversed(points) for key in keys if key in point), None)
 
     return Result(
@@ -345,6 +353,7 @@ def _list(value: Any, path: Path) -> list[Any]:
 
 
 def _rows(entries: Sequence[Any], width: int, path: Path) -> Floats:
+    """Convert entries to an array (m, width) of finite, non-negative numbers; otherwise raise DataError."""
     try:
         rows = np.array(entries, dtype=np.float64).reshape(-1, width) if entries else np.empty((0, width))
     except (ValueError, TypeError, OverflowError) as error:

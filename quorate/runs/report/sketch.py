@@ -14,12 +14,13 @@ _CHARTS = {"loss": {"train_loss": "#3b8fd9", "test_loss": "#e07b24"}, "accuracy"
 
 
 def sketch(lines: Sequence[str], metrics: Sequence[Mapping[str, Any]], unit: str = "steps") -> str:
-    """Return HTML: lines of text, and the losses and the accuracy against the steps."""
+    """Return HTML for a notebook: lines of text, and small charts of the losses and the accuracy by step."""
     charts = [chart for title in _CHARTS if (chart := _chart(title, metrics, unit))]
     return render("runs/report/templates/sketch.html", lines=lines, charts=charts, **_FRAME)
 
 
 def _points(name: str, metrics: Sequence[Mapping[str, Any]]) -> list[tuple[float, float]]:
+    """Return the (step, value) pairs of a metric's finite values."""
     found = [(float(line["step"]), line.get(name)) for line in metrics]
     return [(step, float(value)) for step, value in found if isinstance(value, int | float) and isfinite(value)]
 

@@ -1,6 +1,6 @@
 """The table that compares runs, with the best value of each column marked.
 
-Only finished runs are ranked, and clocks only if they are of the same kind: virtual seconds are no wall time.
+Only finished runs are ranked, and clocks only if they are of the same kind: virtual seconds are not wall time.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ DIGITS = 8  # of the hash: enough to see whether two runs ended with the same pa
 
 @dataclass(frozen=True)
 class Column:
-    """A measure of a run: its short and long title, how to get and write it, and which end of it is best, if any.
+    """A table column: its short and long title, how to get and format a run's value, and how to pick the best one.
 
     Args:
-        least: returns the smallest value that it may have, if it is known only between two evaluations.
+        least: function that returns the lower bound of a value that is known only between two evaluations.
     """
 
     title: str
@@ -42,13 +42,17 @@ class Column:
     least: Callable[[RunRecord], float | None] | None = None
 
     def text(self, record: RunRecord) -> str:
-        """Return a run's value as text, with its resolution: `1.95 - 2.10 s`."""
+        """Format a run's value, as a range if it is known only between two evaluations: `1.95 - 2.10 s`."""
         value = self.write(self.get(record))
         least = value if self.least is None else self.write(self.least(record))
         if least == value:
             return value
         number, _, unit = least.partition(" ")
         return f"{number if value.endswith(f' {unit}') else least} \N{EN DASH} {value}"
+
+
+def _format_percentage(value: float | None) -> str:
+    return units.NOTHING if value is None else f"{value:.1%}"
 
 
 COLUMNS = (
@@ -58,7 +62,7 @@ COLUMNS = (
     Column("clock", "on the run's clock", lambda record: record.result.clock_seconds, units.seconds, min),
     Column("wall", "wall time", lambda record: record.result.wall_seconds, units.seconds, min),
     Column("bytes", "bytes sent", lambda record: record.result.bytes, units.size, min),
-    Column("waiting", "of the workers' time spent waiting", waiting, units.share, min),
+    Column("waiting", "of the workers' time spent waiting", waiting, _format_percentage, min),
 )
 
 
@@ -69,10 +73,10 @@ _OF_FEDERATIONS = {
 
 
 def columns(target: Target | None, federated: bool = False) -> tuple[Column, ...]:
-    """Return the columns; with a target, time and bytes until a run reached it come first, between two evaluations.
+    """Return the table's columns; with a target, the time and bytes until a run reached it come first.
 
     Args:
-        federated: all are of federations, which have rounds and clients.
+        federated: whether all runs are federations, which have rounds and clients.
     """
     usual = tuple(_OF_FEDERATIONS.get(column.title, column) for column in COLUMNS) if federated else COLUMNS
     if target is None:
@@ -88,13 +92,13 @@ def columns(target: Target | None, federated: bool = False) -> tuple[Column, ...
 
 
 def titles(target: Target | None = None, federated: bool = False) -> tuple[str, ...]:
-    """Return the heads of all columns."""
+    """Return the headings of all columns."""
     return ("run", *(column.title for column in columns(target, federated)), "model")
 
 
 @dataclass(frozen=True)
 class Cell:
-    """The text of one entry, and whether it is marked, as the best of its column."""
+    """The text of one table entry, and whether it is marked as the best of its column."""
 
     text: str
     best: bool = False
@@ -109,7 +113,7 @@ def cells(records: Sequence[RunRecord], target: Target | None = None) -> list[li
 
 
 def results(records: Sequence[RunRecord], target: Target | None = None) -> tuple[list[str], list[list[Cell]]]:
-    """Return the heads and rows of the table of results; it has no accuracy if no run has one."""
+    """Return the headings and rows of the results table, without the accuracy column if no run has one."""
     heads, rows = titles(target, all(record.federated for record in records)), cells(records, target)
     classifying = any(record.result.accuracy is not None for record in records)
     kept = [i for i, title in enumerate(heads) if title != "accuracy" or classifying]
@@ -117,19 +121,19 @@ def results(records: Sequence[RunRecord], target: Target | None = None) -> tuple
 
 
 QUALITY = ("accuracy", "loss")
-"""Columns in which another seed changes the order."""
+"""Columns whose ranking can change with the seed."""
 _SEED = re.compile(r"^seed = \d+$", re.MULTILINE)
 
 
 def repeated(records: Sequence[RunRecord]) -> bool:
-    """Return whether some runs are of the same recipe, with other seeds."""
+    """Return whether some runs have the same recipe but different seeds."""
     recipes = [(_SEED.sub("", mask_objects(record.recipe), count=1), record.facts.get("workers")) for record in records]
     seeds = {record.facts.get("seed") for record in records}
     return len(set(recipes)) < len(recipes) and len(seeds) > 1
 
 
 def ranked(records: Sequence[RunRecord], shown: Sequence[Column]) -> list[list[Cell]]:
-    """Return a row per run: its name, and an entry per column."""
+    """Return a row per run, with its name and a cell per column; the best value of each column is marked."""
     rows = [
         [Cell(name if record.finished else f"{name} ({record.status})")]
         for name, record in zip(names(records), records, strict=True)
@@ -177,21 +181,21 @@ def comparison(folders: Sequence[Path], target: Target | None = None) -> Table:
 def _notes(
     records: Sequence[RunRecord], heads: Sequence[str], rows: Sequence[Sequence[Cell]], target: Target | None
 ) -> Iterator[str]:
-    """Yield what a reader of the table must know."""
+    """Yield the footnotes of the comparison table."""
     if any(cell.best for row in rows for cell in row):
         reaching = "" if target is None else f"; until {target}, and the bytes sent until then"
         yield f"* best of the finished runs{reaching}"
     if any(cell.best and title in QUALITY for row in rows for cell, title in zip(row, heads, strict=True)):
-        yield "one run each can be luck: --seeds 5 shows whether a difference is more"
+        yield "with one run each, a difference can be luck: --seeds 5 shows whether it is real"
     yield from describe_selection(records)
     if repeated(records):
-        yield "runs that differ in their seed alone are not ranked by quality: luck decides"
+        yield "runs that differ only in their seed are not ranked by quality: the differences are luck"
     if target is not None and any("\N{EN DASH} " in cell.text for row in rows for cell in row[1:]):
-        yield "a range lies between two evaluations; there are more with a smaller `evaluate`"
+        yield "a range means the target was reached between two evaluations; a smaller `evaluate` narrows it"
     objectives = [record.facts.get("objective") for record in records]
     if {"samples", "workers"} <= {*objectives}:
         alike = [name for name, objective in zip(names(records), objectives, strict=True) if objective == "workers"]
-        yield f"{', '.join(alike)}: all workers count alike; elsewhere by their numbers of samples"
+        yield f"{', '.join(alike)}: all workers count equally; in the other runs, by their numbers of samples"
 
 
 def describe_selection(records: Sequence[RunRecord]) -> list[str]:
@@ -207,7 +211,7 @@ def describe_selection(records: Sequence[RunRecord]) -> list[str]:
 
 
 def drawn(heads: Sequence[str], rows: Sequence[Sequence[Cell]], style: str = "bold green") -> Table:
-    """Return a table for the terminal; marked entries have a star and this style."""
+    """Build a rich table for the terminal; marked entries get a star and the given style."""
     table = NotebookTable(box=box.SIMPLE, padding=0, pad_edge=False)
     table.cells = rows
     for i, title in enumerate(heads):
@@ -223,7 +227,7 @@ def printable(text: Any) -> str:
 
 
 def _best(column: Column, records: Sequence[RunRecord]) -> str | None:
-    """Return the best value of a column, as it is written; None if there is nothing to choose between."""
+    """Return the formatted best value of a column; None if the runs can't or needn't be ranked by it."""
     competing = [record for record in records if record.finished]
     if column.title in QUALITY and repeated(records):
         return None

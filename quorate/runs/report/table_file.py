@@ -31,17 +31,17 @@ _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")  # wh
 
 
 def require_format(path: Path) -> None:
-    """Refuse a file of a format that can't be written.
+    """Reject a path that does not end in .tex, .md or .csv.
 
     Raises:
-        RecipeError: with those that can be.
+        RecipeError: with the supported formats.
     """
     if path.suffix not in _FORMATS:
         raise RecipeError(f"a table can't be written to `{path}`", f"`{path.with_suffix('.tex')}`, or .md or .csv")
 
 
 def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Path:
-    """Write the results of run folders, and return the file's path; its ending says the format.
+    """Write the results table of run folders, and return the file's path; its extension selects the format.
 
     Raises:
         QuorateError: if a folder is no run folder, or the file can't be written.
@@ -51,18 +51,18 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
 
 
 def as_text(cell: str) -> str:
-    """Return a cell for CSV that a spreadsheet does not take for a formula, which can do anything."""
+    """Escape a CSV cell with a leading apostrophe if a spreadsheet would execute it as a formula."""
     return f"'{cell}" if _FORMULA.match(cell) and not _NEGATIVE_NUMBER.fullmatch(cell) else cell
 
 
 def as_text_column(cells: polars.Series) -> polars.Series:
-    """Return `as_text` of each cell of a column."""
+    """Escape each cell of a column that a spreadsheet would execute as a formula; see `as_text`."""
     is_number = cells.str.contains(f"^{_NEGATIVE_NUMBER.pattern}$").fill_null(False)
     return cells.zip_with(is_number, cells.str.replace(f"^(?:{_FORMULA.pattern})", "'${0}"))
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:
-    """Return rows as CSV in which no text, not even in the header, is a formula or ends its row; see `as_text`."""
+    """Format rows as CSV, with all texts escaped so that none becomes a formula or breaks its row; see `as_text`."""
     line, lines = io.StringIO(), list[str]()
     writer = csv.writer(line, lineterminator="\r\n")  # only characters of the terminator are quoted
     for row in rows:
@@ -74,7 +74,7 @@ def csv_text(rows: Iterable[Iterable[object]]) -> str:
 
 
 def _csv(records: Sequence[RunRecord], target: Target | None) -> str:
-    """Return full numbers, in seconds and bytes."""
+    """Return the runs' results as CSV, at full precision, in seconds and bytes."""
     shown = columns(target, all(record.federated for record in records))
     signs: dict[Callable[[float | None], str], str] = {units.seconds: " (s)", units.size: " (B)"}
     ranges = [replace(column, title=f"{column.title}, at least", get=column.least) for column in shown if column.least]
@@ -110,6 +110,7 @@ _FORMATS: dict[str, Callable[[Sequence[RunRecord], Target | None], str]] = {
 
 
 def _without_hash(records: Sequence[RunRecord], target: Target | None) -> tuple[list[str], list[list[Cell]]]:
+    """Return the headings and rows of the results table without the column of the parameters' hash."""
     heads, rows = results(records, target)
     return heads[:-1], [row[:-1] for row in rows]
 
@@ -119,5 +120,6 @@ def _escaped(text: str, signs: dict[str, str]) -> str:
 
 
 def _marked(cell: Cell, signs: dict[str, str], mark: str) -> str:
+    """Escape a cell's text, and wrap it in the format string `mark` if it is the best of its column."""
     text = _escaped(cell.text, signs)
     return mark.format(text) if cell.best else text

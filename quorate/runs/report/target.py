@@ -21,10 +21,11 @@ _OF_CLIENTS = ("clients_mean", "clients_worst_decile", "clients_best_decile")
 
 @dataclass(frozen=True)
 class Target:
-    """A measure in `metrics.jsonl` and the level that it has to reach.
+    """A metric in `metrics.jsonl` and the level that it has to reach.
 
     Args:
-        mode: "max" if the level or more reaches it, "min" if the level or less does; "auto": by the metric's direction.
+        mode: "max" if values at or above the level reach it, "min" if values at or below do; "auto": the metric's own
+            direction.
     """
 
     measure: str
@@ -33,7 +34,7 @@ class Target:
 
     @classmethod
     def parse(cls, text: str, mode: str | None = None) -> Target:
-        """Read `accuracy=0.95`; or `accuracy >= 95 %` and `cost <= 3`, which also give the direction.
+        """Parse `accuracy=0.95`, or `accuracy >= 95 %` and `cost <= 3`, which also give the direction.
 
         Args:
             mode: the metric's direction, "min" or "max", if the user gives it separately.
@@ -67,10 +68,10 @@ class Target:
         return replace(self, mode=metrics.to_mode(higher))
 
     def found_in(self, records: Sequence[RunRecord]) -> Target:
-        """Return the target with its measure named as in the runs; `loss` is that on the test data.
+        """Return the target with its metric named as in the runs' records; `loss` means the test loss.
 
         Raises:
-            QuorateError: if no run has such a measure, or its direction is unknown.
+            QuorateError: if no run has such a metric, or its direction is unknown.
         """
         known = sorted({name for record in records for point in record.metrics for name in point} - _NO_MEASURES)
         wanted = self.measure.lower()
@@ -79,13 +80,13 @@ class Target:
                 if each in (self.measure, name) or each.lower() == name:
                     return replace(self, measure=each).with_direction(_collect_directions(records))
         nearest = suggestion(self.measure, known) if known else None
-        raise QuorateError(f"no run has a measure `{self.measure}`, which --target names", nearest)
+        raise QuorateError(f"no run has a metric `{self.measure}`, which --target names", nearest)
 
     def __str__(self) -> str:
         return f"{self.measure} {self.level:g}"
 
     def reached(self, value: float | None) -> bool:
-        """Return whether a value of the measure reaches the target; one that is unknown does not."""
+        """Return whether a value of the metric reaches the target; None does not."""
         falls = (self if self.mode in _MODES.values() else self.with_direction()).mode == "min"
         return value is not None and (value <= self.level if falls else value >= self.level)
 
@@ -94,9 +95,11 @@ class Target:
         return next((point.get(key) for point in record.metrics if self.reached(point.get(self.measure))), None)
 
     def least_cost(self, record: RunRecord, key: str) -> float | None:
-        """Return those at the evaluation before, since the run may have reached the target at any step after it.
+        """Return a lower bound of `cost`: the run's `clock_seconds` or `bytes` at the evaluation before it reached the
+        target.
 
-        It is the same as `cost` if there is no step in between.
+        The run may have reached the target at any step after that evaluation. It equals `cost` if there is no step in
+        between.
         """
         before: Mapping[str, float] = {"step": 0.0, key: 0.0}
         for point in record.metrics:
@@ -108,7 +111,7 @@ class Target:
 
 
 def _collect_directions(records: Sequence[RunRecord]) -> dict[str, bool]:
-    """Return the directions that runs have stored, by the metric's name."""
+    """Return whether higher is better for each metric, as the runs have stored it."""
     found = [record.facts.get("higher_is_better") for record in records]
     for comparison in (record.facts.get("comparison") for record in records):
         if isinstance(comparison, Mapping) and "rises" in comparison:
@@ -117,7 +120,7 @@ def _collect_directions(records: Sequence[RunRecord]) -> dict[str, bool]:
 
 
 def waiting(record: RunRecord) -> float | None:
-    """Return the share of all workers' time that they neither computed nor sent."""
+    """Return the fraction of all workers' time that they spent waiting; None without a trace."""
     if record.trace is None or not record.trace.workers or not record.trace.seconds:
         return None
     total = sum(worker.waiting_seconds for worker in record.trace.workers)
@@ -159,14 +162,14 @@ def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> 
     figure.update_layout(barmode="stack")
     figure.update_xaxes(title_text=f"clock ({unit.sign})", row=1, col=1)
     figure.update_xaxes(title_text=f"bytes sent ({size.sign})", row=1, col=2)
-    figure.update_xaxes(title_text="share of the workers' time", tickformat=".0%", row=1, col=3)
+    figure.update_xaxes(title_text="percentage of the workers' time", tickformat=".0%", row=1, col=3)
     figure.update_yaxes(automargin=True)
     missing = [names[i] for i in range(len(records)) if times[i] is None]
     reading = (
         f"Left: the run's clock at the first evaluation that reached {target}; a thin line goes back to the evaluation"
         " before, if there are steps in between. Middle: the bytes sent until then. The fastest run is at the top."
-        " Right: the workers' time over the whole run; sending may overlap computing, so the"
-        " shares can add up to more than 100 %."
+        " Right: the workers' time over the whole run; sending may overlap computing, so the percentages can add up to"
+        " more than 100 %."
     )
     if missing:
         reading += f" Never reached it: {', '.join(missing)}."
@@ -174,6 +177,7 @@ def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> 
 
 
 def _share(record: RunRecord, kind: str) -> float:
+    """Return the fraction of all workers' time that they spent on `kind`: computing, sending or waiting."""
     if record.trace is None or not record.trace.workers or not record.trace.seconds:
         return 0.0
     total = sum(getattr(worker, f"{kind}_seconds") for worker in record.trace.workers)

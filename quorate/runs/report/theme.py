@@ -1,4 +1,4 @@
-"""The looks of all pages: a style sheet and the script that draws the charts, in light and dark, wide and narrow."""
+"""The style of all pages: a style sheet and the script that draws the charts, for light, dark and narrow screens."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ DARK = {
     "#b2182b": "#ee6b79",
     "#f5f0d0": "#4a4a35",
 }
-"""What stands for each colour on dark screens; those that are not here suit both."""
+"""The dark-mode replacement of each colour; colours that are not listed suit both modes."""
 
 
 def themed(style: str) -> str:
-    """Return a style sheet that follows the reader's choice of light or dark; its colours have to be those above."""
+    """Replace the colours of `DARK` in a style sheet with CSS variables that follow the light or dark mode."""
     return re.sub("|".join(DARK), lambda found: f"var(--{found[0][1:]})", style)
 
 
@@ -57,5 +57,5 @@ STYLE = (
 STUDY_STYLE = themed(_STUDY_STYLE) + "".join(
     f'.study [{paint}="{colour}"] {{ {paint}: {themed(colour)}; }}\n' for colour in DARK for paint in ("fill", "stroke")
 )
-"""What a page with a study adds. Its figures have the light colours in attributes, as the files to save need them."""
+"""The additional style of a page with a study. Its figures keep light colours in attributes, for the saved files."""
 SCRIPT = f"const DARK = {json.dumps(DARK)};\n{_SCRIPT}"

@@ -1,4 +1,4 @@
-"""The accuracy of compared runs against what it took: bytes, a client's computation, and leakage."""
+"""Plots the accuracy of compared runs against their cost: bytes, a client's computation, and leakage."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TITLE = "Accuracy against cost"
 
 
 class Finding(Protocol):
-    """What was found out about a run besides its own records, such as `quorate.studies.leakage_report.Leakage`."""
+    """An external finding about a run, such as `quorate.studies.leakage_report.Leakage`, that a report can show."""
 
     def tables(self, records: Sequence[RunRecord], found: Sequence[Any]) -> Iterable[tuple[Any, ...]]:
         """Return tables on the findings about all runs: title and headings (HTML), rows, explanation, kind of marks."""
@@ -35,10 +35,10 @@ class _Axis:
 
 
 def trade_offs(records: Sequence[RunRecord], names: Sequence[str], found: Sequence[Finding] = ()) -> Picture | None:
-    """Draw a point for each run and cost; None if no two runs have an accuracy and a cost.
+    """Plot each run's accuracy against each cost; None unless at least two runs have an accuracy and a cost.
 
     Args:
-        found: what the runs reveal, if they were audited.
+        found: the leakage findings of the runs, if they were audited.
     """
     accuracies = [record.result.accuracy if record.finished else None for record in records]
     axes = [axis for axis in _axes(records, found) if _pairs(axis.values, accuracies) > 1]
@@ -62,7 +62,7 @@ def trade_offs(records: Sequence[RunRecord], names: Sequence[str], found: Sequen
 
 
 def _pairs(values: Sequence[float | None], others: Sequence[float | None]) -> int:
-    """Return how many runs have both."""
+    """Count the positions at which both sequences have a value other than None."""
     return sum(None not in pair for pair in zip(values, others, strict=True))
 
 

@@ -1,8 +1,9 @@
-"""The self-check: before a run begins, its way to compute a step is compared with a plain PyTorch loop.
+"""The self-check: before a run begins, its way of computing a step is compared with a plain PyTorch loop.
 
-The plain loop is `loss(model(x), y).backward()` on a few samples. Where a path of the run differs from it, the run
-takes the plain path and says so, or is refused. If all is well, the check takes one plain pass and one along each last
-path, on no more samples than a worker computes at once. It uses the run's own module, and leaves it as it was.
+The plain loop is `loss(model(x), y).backward()` on a few samples. Where one of the run's code paths differs from it,
+the run falls back to the plain path and says so, or is refused. If all is well, the check costs one plain pass and one
+pass along each outermost path, on no more samples than a worker computes at once. It uses the run's own module, and
+leaves it unchanged.
 """
 
 from __future__ import annotations
@@ -44,13 +45,13 @@ _INSTEAD = {
     "accumulation": "each batch is computed as a whole, which takes more memory",
     "vectorising": "workers are computed one by one",
 }
-_COUPLED = "the loss is no mean over the samples, or its denominator is not known"
+_COUPLED = "the loss is not a mean over the samples, or its denominator is not known"
 _DECLARE = "if it is a weighted mean, declare the denominator: `loss.normalizer = lambda y: ...`"
 _ANYWAY = "to train like this anyway: `enabled = false` in [self_check]"
 
 
 class SelfCheckError(RecipeError):
-    """A run would compute something else than a plain loop, and has no plain path to take."""
+    """Raised if a run would compute something other than a plain loop does, and has no plain path to fall back to."""
 
 
 @dataclass
@@ -58,10 +59,10 @@ class Findings:
     """What a self-check has found.
 
     Args:
-        samples: The number of samples that it computed on.
+        samples: The number of samples that the check used.
         equal: The paths that gave the plain result, with the relative difference of the gradient.
         notes: What was not compared, and why.
-        plain_model: Why the model has chosen its plain path by itself, if it has.
+        plain_model: The reasons why the model has chosen its plain path by itself, if it has.
         warnings: Where the run deviates from the recipe, or from a plain loop.
     """
 
@@ -77,12 +78,12 @@ class Findings:
         return [*map(Problem, self.warnings), *([equal] if self.equal else []), *self.plain_model, *self.notes]
 
     def log(self, log: Callable[[str], None]) -> None:
-        """Tell what a user has to know before the run; the report has the rest."""
+        """Log the warnings that a user has to know before the run; the report has the rest."""
         for line in (*map(Problem, self.warnings), *self.plain_model):
             log(line)
 
     def as_facts(self) -> dict[str, Any]:
-        """Return the entry of `run.json`."""
+        """Return the findings as the entry `self_check` of `run.json`."""
         return {"self_check": asdict(self) | {"lines": list(map(str, self.describe()))}}
 
 
@@ -108,7 +109,7 @@ def run_self_check(
     among: Tensor | None = None,
     may_change: bool = True,
 ) -> Checked:
-    """Compare the paths of a run with a plain loop, before the first step.
+    """Compare the code paths of a run with a plain PyTorch loop, before the first step.
 
     Args:
         size: The number of ranks.
@@ -169,7 +170,7 @@ def _find_obstacle(recipe: Recipe, size: int, training: PreparedTask) -> str:
 
 
 def _make_trial(recipe: Recipe, size: int, training: Training, among: Tensor | None) -> Trial:
-    """Choose the samples, of which there are at most as many as the run computes at once, but two for parts.
+    """Create the `Trial` on a few samples: at most as many as the run computes at once, but two if it splits batches.
 
     Raises:
         QuorateError: If a divided model is too large to be built as a whole.
@@ -196,6 +197,7 @@ def _make_trial(recipe: Recipe, size: int, training: Training, among: Tensor | N
 
 
 def _require_room(training: Any, samples: int) -> None:
+    """Raise QuorateError if checking a divided model as a whole would take over a quarter of the free memory."""
     from quorate.runs.machine_speed import free_memory
 
     needed = _COPIES * training.layout.numel * training.layout.dtype.itemsize
@@ -206,7 +208,7 @@ def _require_room(training: Any, samples: int) -> None:
 
 @dataclass
 class _Comparison:
-    """Compares the paths of a run with a plain step, and writes down what it finds."""
+    """Compares the code paths of a run with a plain step, and records the findings."""
 
     trial: Trial
     plain: PlainStep
@@ -214,7 +216,7 @@ class _Comparison:
     may_change: bool
 
     def run(self, recipe: Recipe, size: int, simulated: bool) -> str | None:
-        """Return the entry of `plain` in [self_check] that the run needs; None if it needs no further one."""
+        """Compare all paths, and return the next entry that `plain` in [self_check] needs; None if it needs no more."""
         paths = list_paths(recipe, size, self.trial, simulated)
         known = {each: self._compare(each) for each in paths if not each.is_included}
         if all(isinstance(each, Difference) and not each.problem for each in known.values() if each is not None):
@@ -231,6 +233,9 @@ class _Comparison:
         return None if step is None else self.plain.compare(step)
 
     def _judge(self, results: Sequence[tuple[Path, Difference | str | None]], recipe: Recipe) -> str | None:
+        """Record each path's result as a finding, and return the first path that must fall back to plain; None if
+        none.
+        """
         self.findings.equal.clear()
         for path, found in results:
             if found is None:
@@ -263,6 +268,9 @@ class _Comparison:
         return None
 
     def _accept_or_refuse(self, path: Path, found: Difference) -> None:
+        """Warn if a path's difference is due to a loss that couples samples and is tolerated; else raise
+        SelfCheckError.
+        """
         is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
         if is_coupled and path.coupled:
             warning = f"{_differs(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}"
@@ -279,11 +287,13 @@ class _Comparison:
 
     @cached_property
     def _rounding(self) -> Difference:
-        """What errors of the size of rounding do to the plain step; with huge attention scores, that is much."""
+        """The effect of rounding-sized errors on the plain step; it can be large with huge attention scores."""
         return self.plain.compare(self.trial.take_plain_step(perturbed=True).as_step())
 
     def _is_coupled(self, path: Path) -> bool:
-        """Return whether the loss of the batch differs from that of its single samples, or of a path's parts."""
+        """Return whether the loss couples samples: computing it per sample, or in the path's parts, changes the
+        step.
+        """
         if not isinstance(found := self._one_by_one, Difference) or found.problem:
             return True
         return (
@@ -291,10 +301,12 @@ class _Comparison:
         )
 
     def _compare_parts(self, parts: int) -> Difference | str | None:
+        """Compare the plain step with one that accumulates the gradient over `parts` parts of the batch."""
         return self._compare(Path("", lambda trial: step_once(trial, parts=parts, unpacked=True)))
 
     @cached_property
     def _one_by_one(self) -> Difference | str | None:
+        """The difference between the plain step and one that computes each sample separately."""
         return self._compare_parts(len(self.trial.samples))
 
     def _note(self, note: str) -> None:

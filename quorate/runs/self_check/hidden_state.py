@@ -1,6 +1,6 @@
-"""Finds what a loss depends on besides the model's parameters and buffers, which are all that a run keeps.
+"""Finds state that a loss depends on besides the model's parameters and buffers, which are all that a run keeps.
 
-A path of the run and the plain call share such state, so that comparing them does not show it.
+The run's code path and the plain call share such state, so comparing them does not reveal it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.training.gradient import Objective, TaskError
 
 
 class UntrainedOriginal(TaskError):
-    """The loss depends on the module of which the run trains a copy."""
+    """Raised if the loss depends on the user's original module, while the run trains a copy of it."""
 
 
 def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> list[str]:
@@ -64,12 +64,13 @@ def _find_parameters(loss: Tensor) -> Iterator[nn.Parameter]:
 
 
 def _find_name(owner: Any, parameters: list[nn.Parameter]) -> str | None:
+    """Return the name under which the module `owner` holds any of these parameters; None if it holds none."""
     named, wanted = owner.named_parameters() if isinstance(owner, nn.Module) else (), set(parameters)
     return next((name for name, each in named if each in wanted), None)
 
 
 def read_attributes(objective: Objective) -> dict[str, Any]:
-    """Return the plain attributes of all modules that hold numbers or tensors, by name; tensors by their identity."""
+    """Take a snapshot of all modules' plain number and tensor attributes, by name; tensors are recorded by identity."""
     found = dict[str, Any]()
     for prefix, module in objective.named_modules():
         for name, value in vars(module).items():

@@ -60,6 +60,7 @@ class IndependentSamples(TorchFunctionMode):
         return func(*args, **named)
 
     def _turn_off(self, func: Callable[..., Any], arguments: dict[str, Any]) -> None:
+        """Edit the arguments of a dropout or batch norm call so that it runs as in evaluation mode."""
         arguments["training"] = False
         if func is not functional.batch_norm:
             self.has_dropout |= arguments[_RATES[func]] > 0
@@ -117,7 +118,7 @@ class _Attributes:
         self._contents = [(each, each.copy()) for each in self._values.values() if type(each) in _CONTAINERS]
 
     def restore(self, module: nn.Module, only_buffers: bool = False) -> None:
-        """Undo all changes, but keep what the module has cached."""
+        """Restore the module's saved attributes, or only its buffers; newly computed cached properties are kept."""
         now = vars(module)
         if only_buffers:
             module._buffers.update(next(content for each, content in self._contents if each is module._buffers))

@@ -1,4 +1,4 @@
-"""The ways in which a run computes a step, each on the samples of a trial."""
+"""The code paths by which a run computes a step, each applied to the samples of a trial."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ from quorate.training.training import Training
 
 @dataclass(frozen=True)
 class Path:
-    """A way to compute a step.
+    """One code path by which a run computes a step, such as gradient accumulation.
 
     Args:
-        name: What it adds to the paths before it, as the report says it.
-        take_step: Returns the step; None if the run will not take this path after all.
+        name: The feature that this path adds to the previous ones, as the report names it.
+        take_step: A function that computes the step, or returns None if the run will not take this path after all.
         plain: The entry of `plain` in [self_check] that avoids it; "" if there is none.
-        is_split: Whether it computes parts of the batch by themselves, and so draws other random numbers.
-        parts: The number of parts of the batch for each of which it computes the loss.
+        is_split: Whether it computes parts of the batch separately, and so draws other random numbers.
+        parts: The number of parts of the batch for which it computes separate losses.
         is_included: Whether a later path includes it. It is then computed only to find the cause of a difference.
-        coupled: What the run trains if the loss is no mean over samples; "" if such a loss is refused.
-        always_coupled: Whether any difference is put down to the loss, which this path defines in its own way.
+        coupled: A description of what the run trains if the loss is not a mean over samples; "" if such a loss is
+            refused.
+        always_coupled: Whether any difference is attributed to the loss, which this path defines in its own way.
         hint: What to change if it differs.
     """
 
@@ -53,7 +54,7 @@ class Path:
 
 
 def list_paths(recipe: Recipe, size: int, trial: Trial, simulated: bool) -> list[Path]:
-    """Return the paths of a run, of which each includes more than those before it."""
+    """List the code paths of a run, each of which includes more features than the previous ones."""
     plan, name = recipe.plan(size), recipe.tables["program"]["name"]
     parts = min(trial.task.training.accumulate, len(trial.samples))
     one = step_locally if plan.federated else step_once
@@ -116,6 +117,7 @@ def step_vectorised(trial: Trial) -> Step | None:
 
 
 def _update(trial: Trial, training: Training, loss: float, gradient: Tensor) -> Step:
+    """Apply the trial's optimizer to a gradient at the initial parameters, and return the resulting `Step`."""
     parameters, _ = trial.optimizer.update(training.layout)(training.initial(), gradient, {}, 1.0)
     return Step(loss, project_flat(training.layout, parameters))
 
@@ -131,7 +133,7 @@ def step_locally(trial: Trial, parts: int = 1, unpacked: bool = False) -> Step:
 
 
 def step_by_hand(trial: Trial, shared: bool) -> Step | None:
-    """Take the local step of one of two simulated clients that are trained side by side.
+    """Take the local step of one of two simulated clients that are trained together by hand-written passes.
 
     Args:
         shared: Whether both start from the same tensor, which allows updates of low rank.
@@ -155,6 +157,7 @@ def step_by_hand(trial: Trial, shared: bool) -> Step | None:
 
 
 def _plan_work(trial: Trial, start: Tensor) -> Any:
+    """Return the `LocalWork` for one local step on all of the trial's samples, starting from `start`."""
     from quorate.federated.local import LocalWork
 
     return LocalWork(start, [trial.batch.indices], "full", trial.optimizer, trial.rand, ("forward", 0))
@@ -218,7 +221,7 @@ class _Losses(NullRecorder):
 
 
 def _join(parts: Sequence[PartOfModel]) -> dict[str, Tensor]:
-    """Return the parameters of a divided model by name."""
+    """Join the workers' parts of a divided model into whole parameters, by name."""
     whole = dict[str, Tensor]()
     for part in parts:
         for name, view in part.layout.views(part.parameters).items():

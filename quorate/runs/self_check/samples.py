@@ -54,7 +54,7 @@ class _Collated(Data):
 
 
 class _ReadAgain(_Collated):
-    """Samples whose batch can't be divided along its first dimension, such as graphs: each part is read by itself."""
+    """Samples whose batch can't be split along its first dimension, such as graphs: each part is read separately."""
 
     def __init__(self, data: Data, positions: Tensor, rand: Rand) -> None:
         self.__dict__.update(data=data, positions=positions, rand=rand)
@@ -77,7 +77,7 @@ def _spread(positions: Tensor, count: int) -> Tensor:
 
 
 def _vary(targets: Tensor, count: int) -> Tensor:
-    """Return the positions of `count` targets (n, ...), ordered by their sums, which take many different values."""
+    """Return the indices of `count` targets (n, ...) whose sums are as varied as possible, roughly ordered by sum."""
     rows = (targets.abs() if targets.is_complex() else targets).cpu().reshape(len(targets), -1)
     sums = rows.sum(dim=1, dtype=torch.float64).nan_to_num().tolist()
     by_sum = dict[float, list[int]]()
@@ -112,6 +112,7 @@ def _has_rows(batch: Any, count: int) -> bool:
 
 
 def _index(value: Any, indices: Tensor) -> Any:
+    """Index every tensor in a nested structure of mappings and tuples."""
     if isinstance(value, Mapping):
         return {name: _index(each, indices) for name, each in value.items()}
     if isinstance(value, tuple):

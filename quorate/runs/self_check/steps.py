@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 _WIDTH = 512
-"""The number of entries of a projection."""
+"""The number of elements of a projection."""
 _OF_ALL, _OF_ONE, _OF_LOSS = 5e-3, 5e-2, 1e-3
 """The relative differences that rounding can cause in float32: of the whole gradient, of one parameter's, and of the
 loss. They allow for a ReLU whose input is 0 up to rounding."""
@@ -54,9 +54,9 @@ class PlainStep:
 
     Args:
         before: The projection of each trained parameter, by name.
-        gradients: The projection of each one's gradient; None where it has none.
+        gradients: The projection of each parameter's gradient; None where it has none.
         lr: The learning rate of the steps that are compared with this one.
-        decay: Their weight decay, which shows whether a parameter without a gradient is left alone.
+        decay: The weight decay of these steps, which shows whether a parameter without a gradient is left alone.
         epsilon: The machine epsilon of the least precise parameter.
     """
 
@@ -68,7 +68,7 @@ class PlainStep:
     epsilon: float
 
     def as_step(self) -> Step:
-        """Return the result of this step."""
+        """Return the `Step` that SGD with this gradient, learning rate and weight decay produces."""
         after = dict(self.before)
         for name, gradient in self.gradients.items():
             if gradient is not None:

@@ -24,18 +24,18 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 _DECAY = 1 / 16
-"""The share by which weight decay shrinks a parameter in the step."""
+"""The fraction by which weight decay shrinks a parameter in the step."""
 
 
 class ChangedParameter(TaskError):
-    """The forward pass changes a frozen parameter that the run takes for a constant."""
+    """Raised if the forward pass changes a frozen parameter that the run treats as a constant."""
 
 
 class Trial:
-    """One step on a few samples, which leaves a training as it was.
+    """The setup for test steps on a few samples, which leave the prepared task unchanged.
 
     Args:
-        training: A training with the whole model, at its initial parameters. The trial uses its module.
+        training: The prepared task with the whole model, at its initial parameters. The trial uses its module.
         samples: The batch.
         optimizer: The run's optimizer; None if it is not known.
         is_private: Whether the run uses DP-SGD, whose penalty and weight decay would hide a constant factor.
@@ -71,15 +71,15 @@ class Trial:
 
     @property
     def batch(self) -> Batch:
-        """All samples in their order."""
+        """The batch of all of the trial's samples, in order."""
         return Batch(torch.arange(len(self.samples)), len(self.samples), ("forward", 0, 0), self.rand)
 
     @contextmanager
     def isolate(self, seed: int = 0, *, unpacked: bool = False) -> Iterator[None]:
-        """Undo what is computed in the context afterwards.
+        """Return a context for a test pass: dropout is off, and all changes to the model are undone afterwards.
 
         Args:
-            unpacked: A model that packs texts computes each one by itself.
+            unpacked: Whether a model that packs texts computes each text separately.
         """
         if is_large(self.training.initial().nbytes):
             release_freed_memory()  # the tensors of the pass before
@@ -90,14 +90,14 @@ class Trial:
             yield
 
     def take_plain_path(self, avoided: str) -> None:
-        """Do as a run does that has an entry of `plain` in [self_check]."""
+        """Switch off the feature `avoided`, as a run does when `plain` in [self_check] lists it."""
         if avoided == "accumulation":
             self.task = replace(self.task, training=self.task.training.model_copy(update={"accumulate": 1}))
         elif avoided == "packing":
             cast(Any, self.model).use_plain_path()
 
     def prepare(self, workers: int = 1, parts: int = 1) -> Training:
-        """Return a training of the same module, whose workers divide the samples; call it within `isolate`.
+        """Prepare a task that reuses the same module and splits the samples among `workers`; call it within `isolate`.
 
         Args:
             parts: The number of parts whose gradients each worker accumulates.
@@ -187,6 +187,7 @@ class Trial:
 
 
 def _perturb(generator: torch.Generator, layer: nn.Module, inputs: Any, output: Any) -> Any:
+    """Add random errors of the size of rounding to a layer's output; a forward hook."""
     if not isinstance(output, Tensor) or not output.is_floating_point() or output.layout != torch.strided:
         return output
     noise = torch.randn(output.shape, generator=generator).to(output)

@@ -15,14 +15,14 @@ from typing import Any, Literal
 Status = Literal["finished", "failed", "killed"]
 
 VARIABLE = "QUORATE_TRACK"
-"""The environment variable that stands for `--track`."""
+"""The environment variable that is equivalent to `--track`."""
 LIBRARIES = {"mlflow": "MLflow", "wandb": "Weights & Biases"}
 """The built-in trackers, by the name of their package, which is also that of their file here."""
 
 
 @dataclass(frozen=True)
 class TrackedRun:
-    """What a tracker is told about a run at its start.
+    """The description of a run that a tracker receives at its start.
 
     Args:
         name: The name of the run's folder.

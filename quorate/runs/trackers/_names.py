@@ -23,7 +23,7 @@ class Names:
         self._known: dict[str, str] = {}
 
     def rename(self, values: Mapping[str, T]) -> dict[str, T]:
-        """Return values by the tracker's names, and warn once of each name that is replaced."""
+        """Return the values keyed by names that the tracker accepts, and warn once about each replaced name."""
         for name in sorted(values.keys() - self._known.keys(), key=lambda each: (self._repair(each) != each, each)):
             accepted, number = self._repair(name), 1
             while accepted in self._known.values():

@@ -45,7 +45,7 @@ def warn(text: str) -> None:
 
 
 def takes_open_run(run: TrackedRun, open_id: str, settings: Container[str]) -> bool:
-    """Return whether a run is sent to the tracker's run that the user has opened, and not to one of its own.
+    """Return whether to log a run into the tracker run that the user has opened, rather than into a new one.
 
     Args:
         run: The run to send.
@@ -56,7 +56,7 @@ def takes_open_run(run: TrackedRun, open_id: str, settings: Container[str]) -> b
         return run.group is None and run.previous_id == open_id
     if "program.name" not in settings:
         return True
-    warn(f"the tracker's open run already holds another training, so `{run.name}` is sent as a run of its own")
+    warn(f"the tracker's open run already holds another training run, so `{run.name}` is sent as a separate run")
     return False
 
 
@@ -100,7 +100,7 @@ class Follower:
             self._warn(f"has not answered for {TIMEOUT_SECONDS:g} seconds")
 
     def end(self, status: Status) -> None:
-        """Have the thread send the rest, and end the tracker's run."""
+        """Tell the thread to send the remaining metrics and to end the tracker's run with this status."""
         self._status, self._answered = status, time.monotonic()
         self._has_ended.set()
 
@@ -115,6 +115,7 @@ class Follower:
         return self._is_complete
 
     def _warn(self, problem: str) -> None:
+        """Warn that the tracker has a problem, at most once per run."""
         if not self._has_warned:
             self._has_warned = True
             later = "the same command" if self._group else f"`quorate resume {typed(self._given)} --track {self._name}`"
@@ -123,6 +124,7 @@ class Follower:
             )
 
     def _follow(self, tracker: Tracker) -> None:
+        """Send new metrics periodically until the run ends, retrying after failures; the body of the thread."""
         while True:
             status, pause = self._status, POLL_SECONDS
             try:
@@ -169,6 +171,7 @@ class Follower:
         return True
 
     def _send_new_lines(self, tracker: Tracker) -> None:
+        """Send the lines that were added to `metrics.jsonl`, holding back a last line that may still change."""
         lines = [] if self._handled is None else read_tail(self._metrics, self._handled["step"])
         if self._handled is not None and self._handled in lines:
             lines = lines[lines.index(self._handled) + 1 :]
@@ -204,7 +207,7 @@ class Follower:
                 raise TimeoutError
 
     def _values(self, line: Mapping[str, Any], is_final: bool) -> dict[str, float]:
-        """Return the finite numbers of a line; those that are still rank 0's alone get a prefix."""
+        """Return the finite values of a metrics line; those that so far cover only rank 0 get the prefix `rank_0/`."""
         is_partial = self._engine == "processes" and "ranks" not in line and not is_final
         return {
             f"rank_0/{name}" if is_partial and name in _OF_RANK_0 else name: float(value)

@@ -75,6 +75,7 @@ class Mlflow(Tracker):
         return run_id
 
     def _create(self, run: TrackedRun) -> str:
+        """Create a new MLflow run with Quorate's tags, and return its ID."""
         experiment = self._experiment if self._active is None else self._active.info.experiment_id
         if not experiment:
             found = self._client.get_experiment_by_name(self._experiment_name)

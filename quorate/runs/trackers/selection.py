@@ -109,14 +109,14 @@ def track_run(folder: Path) -> Iterator[None]:
 
 
 def send_run(folder: Path, status: Status = "finished") -> None:
-    """Send what the selected trackers still lack of a run that has ended."""
+    """Send a finished or stopped run's metrics that the selected trackers have not received yet."""
     with _follow(_SELECTION.get() or _Selection(), folder, status):
         pass
 
 
 @contextmanager
 def _follow(selection: _Selection, folder: Path, status: Status) -> Iterator[None]:
-    """Follow a run's folder, and end the trackers' runs with a status, or with that of an exception."""
+    """Send a run folder's metrics to the trackers while the context lasts, then end their runs with a status."""
     if not selection.trackers:
         yield
         return

@@ -36,14 +36,16 @@ class Sent(BaseModel):
 
 
 def record_path(folder: Path, tracker: str, destination: str) -> Path:
-    """Return the file for a destination. It is named by a digest, because a URL may contain a password."""
+    """Return the path of the record of what was sent to a destination; named by a digest, as a URL may hold a
+    password.
+    """
     digest = hashlib.sha256(destination.encode(errors="replace")).hexdigest()[:12]
     stem = re.sub(r"\W+", "_", tracker.rpartition(":")[2])
     return folder / FOLDER / f"{stem}-{digest}.json"
 
 
 def read_record(path: Path) -> Sent | None:
-    """Return a record; None if it is missing or damaged."""
+    """Read the record of what a tracker has received; None if it is missing or damaged."""
     try:
         return Sent.model_validate_json(path.read_bytes())
     except (OSError, ValueError):

@@ -23,12 +23,12 @@ def is_trained(recipe: Recipe) -> bool:
 
 
 def trains_folds(recipe: Recipe) -> bool:
-    """Return whether a run has further trainings."""
+    """Return whether [study] makes a run train additional models, for cross-validation or leave-one-site-out."""
     return bool(recipe.study.folds or recipe.study.leave_one_site_out) and is_trained(recipe)
 
 
 def has_study(recipe: Recipe) -> bool:
-    """Return whether [study] asks for something after a training: folds, or the cohort's description."""
+    """Return whether [study] asks for something after training: validation folds, or the cohort's description."""
     return trains_folds(recipe) or (bool(recipe.study.describe) and is_trained(recipe))
 
 
@@ -58,7 +58,7 @@ def refuse_study(recipe: Recipe, where: str) -> None:
 
 
 def check_study(recipe: Recipe, training: PreparedTask, *, has_all_rows: bool = True) -> list[str]:
-    """Refuse a [study] that the loaded task does not allow, and return sentences on the trainings that it takes.
+    """Reject a [study] that the loaded task does not allow, and return sentences on how many models it trains.
 
     Args:
         has_all_rows: Whether the task's rows are those of all sites, unlike the rows of a real server.

@@ -1,4 +1,4 @@
-"""Refuses a [study] that a run of a trained model can't carry out, and says what one takes."""
+"""Rejects a [study] that a training run can't carry out, and describes how many models it trains."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def check_settings(recipe: Recipe) -> None:
     if trains_folds(recipe):
         for problem, holds, hint in _list_conflicts(recipe):
             if holds:
-                raise RecipeError(f"the further trainings of [study] are not possible with {problem}", hint)
+                raise RecipeError(f"the additional training runs of [study] are not possible with {problem}", hint)
     if plan.federated and study.leave_one_site_out and (error := find_lack_of_sites(recipe, recipe.workers)):
         raise error
 
 
 def _list_conflicts(recipe: Recipe) -> list[tuple[str, bool, str]]:
-    """Return what excludes folds, whether the recipe has it, and what to write instead."""
+    """Return (feature that rules out folds, whether the recipe uses it, hint) for each such feature."""
     program, name = recipe.program.keywords, recipe.tables["program"]["name"]
     found = [("an [attack]", "attack" in recipe.tables, f"leave out [attack], or {_WITHOUT}")]
     if not recipe.plan(recipe.workers).federated:
@@ -85,13 +85,14 @@ def _list_conflicts(recipe: Recipe) -> list[tuple[str, bool, str]]:
 
 
 def find_lack_of_sites(recipe: Recipe, sites: int) -> RecipeError | None:
-    """Return why a federation of so many sites can't train without each of them; None if it can."""
+    """Return an error if a federation of `sites` sites is too small or too large for leave-one-site-out; else None."""
     privacy, instead = recipe.privacy, "folds = 5 in place of `leave_one_site_out`"
     if not 2 <= sites <= MAX_SITES:
         return RecipeError(f"`leave_one_site_out` needs 2 to {MAX_SITES} sites, and there are {sites}", instead)
     if privacy.secure_aggregation and sites <= privacy.min_clients:
         return RecipeError(
-            f"without one of {sites} sites, a secure sum has {sites - 1}, but `min_clients` is {privacy.min_clients}",
+            f"without one of {sites} sites, a secure sum has {sites - 1} updates, but `min_clients` is"
+            f" {privacy.min_clients}",
             f"at least {privacy.min_clients + 1} sites, or {instead}",
         )
     program = recipe.tables["program"]
@@ -138,17 +139,18 @@ def check_data(recipe: Recipe, training: PreparedTask, has_all_rows: bool) -> No
 
 
 def _require_filled_folds(rows: FoldRows) -> None:
+    """Raise RecipeError if the training data have too few rows or groups to fill all folds."""
     filled = len(set(rows.assigned.tolist()) - {-1})
     if filled < rows.folds:
         people = f"{rows.records.count_people():,} {'groups' if rows.schema.has_groups else 'rows'}"
         raise RecipeError(
-            f"`folds` is {rows.folds}, but the {people} of the training data fill {filled}",
+            f"`folds` is {rows.folds}, but the {people} of the training data fill only {filled}",
             f"folds = {filled}" if filled > 1 else "more data",
         )
 
 
 def _require_separate_sites(rows: FoldRows, sites: Sequence[Tensor], count: int) -> None:
-    """Refuse too few or too many sites, and people who would be trained on although their site is left out."""
+    """Reject too few or too many sites, and groups with rows at several sites, which would leak into training."""
     if not 2 <= count <= MAX_SITES:
         raise RecipeError(
             f"`leave_one_site_out` needs 2 to {MAX_SITES} sites, and the data have {count:,}: each file is one, or each"
@@ -184,18 +186,18 @@ def _require_workers(recipe: Recipe, rows: FoldRows, sites: Sequence[Tensor]) ->
 
 
 def describe_trainings(recipe: Recipe, training: PreparedTask) -> list[str]:
-    """Return a sentence on the trainings that a run takes, for `quorate check` and its start; [] for a single one."""
+    """Return a sentence on how many models a run trains, for `quorate check` and its start; [] if only one."""
     if not trains_folds(recipe):
         return []
     is_federated = recipe.plan(recipe.workers).federated
     designs = list_designs(recipe.study, recipe.workers if is_federated else count_owners(training.task.train))
     names = {"cross_validation": "fold", "leave_one_site_out": "site"}
     parts = [
-        "one of all training rows",
+        "one on all training rows",
         *(f"{count} without one {names[each]} each" for each, count in designs.items()),
     ]
     simulated = "" if is_federated else "; the others are simulated on this machine's CPU"
     return [
-        f"the run takes {1 + sum(designs.values())} trainings: {', '.join(parts)}. Its model, times and bytes are those"
+        f"the run trains {1 + sum(designs.values())} models: {', '.join(parts)}. Its model, times and bytes are those"
         f" of the first{simulated}"
     ]

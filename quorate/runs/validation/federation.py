@@ -1,4 +1,4 @@
-"""The trainings of a federation's folds, simulated or real."""
+"""Trains the validation folds of a federation, simulated or real."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from quorate.training.lr_schedules.constant import constant
 
 
 class FederatedFolds:
-    """The further trainings of a federation whose model of all rows is trained.
+    """Trains and evaluates a federation's validation folds, after the model on all rows has been trained.
 
     Each has a range of round numbers of its own, which follows from the recipe alone.
 
@@ -47,14 +47,14 @@ class FederatedFolds:
 
     @cached_property
     def notes(self) -> list[str]:
-        """Why leave-one-site-out validation is missing, if it is."""
+        """The reason why leave-one-site-out validation is skipped, as a list; [] if it is not."""
         if "leave_one_site_out" not in self._designs:
             return []
         error = find_lack_of_sites(self._recipe, len(self._sites))
         return [] if error is None else [f"no site is left out, as too few took part in the training: {error.problem}"]
 
     def list_untrained(self) -> list[Fold]:
-        """Return the trainings that have not ended, in their order."""
+        """Return the folds whose models have not finished training, in order."""
         return [
             fold
             for fold in self._folds

@@ -17,9 +17,9 @@ from quorate.statistics.results import Validation
 from quorate.tasks.records import Schema
 
 PARAMETERS = "parameters"
-"""In a fold's tree: its trained parameters (d,)."""
+"""The key of the trained parameters (d,) in a fold's tree."""
 ABSENT = "absent"
-"""In the tree of a federation's fold: the sites (k,) that have trained the run's model, but not this one."""
+"""The key, in a federated fold's tree, of the sites (k,) that trained the run's model but not this fold's."""
 _TRAINED = "Each model was trained from the same initial parameters and with the same settings as the final one."
 _ENCODED = "The scales and categories of the predictors were determined once, not in each fold."
 
@@ -39,7 +39,7 @@ class FoldFiles:
         return self._folder / f"without-{fold.describe().replace(' ', '-')}.safetensors"
 
     def load(self, fold: Fold) -> Tree:
-        """Return what was saved last; {} if nothing was."""
+        """Return the tree that was last saved for a fold; {} if there is none."""
         return load_tree(self._path(fold)) if self._path(fold).exists() else {}
 
     def save(self, fold: Fold, tree: Tree) -> None:
@@ -54,11 +54,12 @@ class FoldFiles:
     def evaluate(
         self, schema: Schema, design: FoldDesign, count: int, unseen: Tensor | None = None
     ) -> Procedure[Validation]:
-        """Measure the predictions of a validation's models.
+        """Evaluate the fold models of one validation design on their held-out rows, as a procedure over the sites.
 
         Args:
             count: The number of folds, or of sites.
-            unseen: The parameters (d,) for a site without a training of its own, whose rows they have not seen.
+            unseen: The parameters (d,) to use for a site that has no fold model; they must not have been trained on its
+                rows.
         """
         folds = [Fold(design, number) for number in range(count)]
         trees = [self.load(fold) for fold in folds]

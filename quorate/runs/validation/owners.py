@@ -14,11 +14,11 @@ from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
 
 MAX_SITES = 50
-"""The largest number of sites that are left out in turn, or get measures of their own."""
+"""The largest number of sites that are left out in turn, or get their own metrics."""
 
 
 def count_owners(data: Data) -> int:
-    """Return the number of different keys; 1 if the data have none."""
+    """Return the number of data owners, which is the number of distinct keys; 1 if the data have no keys."""
     return 1 if data.key is None else len(data.key.unique())
 
 
@@ -30,7 +30,7 @@ def divide_by_owner(data: Data) -> list[Tensor]:
 
 
 def remove_fold(rows: FoldRows, sites: Sequence[Tensor], fold: Fold) -> Task:
-    """Return a task without the rows of a fold. Those of a site also leave the data on which a model is selected."""
+    """Return the task without a fold's rows; a left-out site's rows are also removed from test and validation data."""
     task = replace(rows.training.task, records=None)
     if fold.design == "cross_validation":
         return replace(task, train=subset(task.train, rows.exclude(torch.arange(len(task.train)), fold)))
@@ -38,6 +38,7 @@ def remove_fold(rows: FoldRows, sites: Sequence[Tensor], fold: Fold) -> Task:
     key = task.train.key[sites[fold.number][0]]
 
     def remove(data: Data) -> Data:
+        """Return the data without the rows of the left-out site."""
         return data if data.key is None else subset(data, (data.key != key).nonzero()[:, 0])
 
     validation = None if task.validation is None else remove(task.validation)
@@ -45,7 +46,7 @@ def remove_fold(rows: FoldRows, sites: Sequence[Tensor], fold: Fold) -> Task:
 
 
 def count_workers(recipe: Recipe, size: int, data: Data) -> int:
-    """Return the number of workers for some of the training data: fewer, if each has owners, and too few are left."""
+    """Return the number of workers for a subset of the data: fewer, if a natural partition has too few owners left."""
     if recipe.tables["partition"]["name"] != "natural":
         return size
     return size - max(0, recipe.plan(size).trainers - count_owners(data))

@@ -76,7 +76,7 @@ def conduct_study(run: OpenRun) -> None:
 
 
 def _train(recipe: Recipe, size: int, task: Task) -> Tensor:
-    """Simulate a run on other training data, with early stopping, and return its parameters (d,)."""
+    """Simulate the recipe on a fold's task, with early stopping if it has any, and return the parameters (d,)."""
     if (fewer := count_workers(recipe, size, task.train)) != size:
         recipe, size = replace(recipe, workers=fewer, cluster=Cluster()), fewer
     training = recipe.prepare(task, size)
@@ -105,7 +105,7 @@ def _name_sites(recipe: Recipe, task: Task, shards: Sequence[Tensor]) -> dict[in
 
 
 def _build_site(training: Training, schema: Schema, number: int, min_cell: int) -> Site:
-    """Return the rows of an owner. Test rows of no known owner count for the first one."""
+    """Build the `Site` with one owner's rows; test rows without a known owner go to the first site."""
     train, test, shard = training.task.train, training.task.test, training.shards[number]
     is_own = torch.full((len(test),), number == 0)
     if train.key is not None and test.key is not None and training.size > 1:

@@ -1,7 +1,7 @@
-"""What a run trains: a file here for each kind, with a class of its name that overrides what differs.
+"""Workloads, the kinds of model that a run trains: one file per kind, with a class of the same name.
 
-`quorate.programs.Plan.workload` names the kind of a program. General code asks it wherever kinds of runs differ, and
-imports no single one.
+`quorate.programs.Plan.workload` names a program's kind. General code calls the `Workload` wherever kinds of runs
+differ, and imports no specific one.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 
 class Details(NamedTuple):
-    """What `quorate check` prints of one kind of run only.
+    """The output of `quorate check` that is specific to one kind of workload.
 
     Args:
-        lines: (label, text).
-        hints: what would be better.
+        lines: (label, text) lines.
+        hints: suggestions for better settings.
         exchanging: number of ranks that exchange updates; 0 if none do.
-        cluster: with the links between these.
+        cluster: a cluster with the links between these ranks.
         tables: further output of `--details`.
     """
 
@@ -46,12 +46,12 @@ class Details(NamedTuple):
 
 
 class Workload:
-    """What a program trains."""
+    """The base class for the kinds of model that programs train; subclasses override what differs."""
 
     fits_one_machine: ClassVar[bool] = False
     """Whether one machine could hold the model and all data, as far as the program says."""
     on_gpus: ClassVar[bool] = True
-    """Whether real processes can train it on GPUs."""
+    """Whether real processes can train this workload on GPUs."""
 
     def require_device(self, recipe: Recipe) -> None:
         """Refuse a recipe that asks for GPUs which its program would not use.
@@ -67,7 +67,7 @@ class Workload:
             )
 
     def engine(self, recipe: Recipe, asked: str) -> str:
-        """Return the name of the engine of a run, in place of the one that was asked for.
+        """Return the name of the engine that runs this workload when the engine `asked` is requested.
 
         Raises:
             RecipeError: if the program can't run there.
@@ -79,10 +79,11 @@ class Workload:
         return {}
 
     def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
-        """Return (label, text) lines of `quorate check` that only runs of this kind have.
+        """Return this workload's (label, text) lines of `quorate check` on one topic.
 
         Args:
-            about: "members", the "weights" of their updates, the "readers" of these, or the "noise" in them.
+            about: the topic: "members", the "weights" of their updates, the "readers" of the updates, or the "noise" in
+                them.
         """
         return []
 
@@ -91,11 +92,11 @@ class Workload:
         return []
 
     def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
-        """Return sentences on what settings mean for this model, which a run logs at its start."""
+        """Return notes on how the settings will affect this model, which a run logs at its start."""
         return []
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
-        """Return what the model and the machines mean for a run.
+        """Return the workload-specific lines, hints and tables of `quorate check`, given the model and the machines.
 
         Args:
             data: the folder of data sets.
@@ -109,27 +110,27 @@ class Workload:
         """Draw the progress of a run on standard error; yields the callback that moves it.
 
         Args:
-            write: if nobody watches, it takes a line each minute.
+            write: function that receives a progress line each minute if no bar is shown.
         """
         return progress_bar(recipe.steps, show, write=write)
 
     def adapt(self, recipe: Recipe, task: Any) -> Any:
-        """Return a loaded task as the server, the ranks and the trained model use it."""
+        """Convert a loaded task to the form that the server, the ranks and the trained model use."""
         return task
 
     def load(self, recipe: Recipe, task: Any, size: int, device: str) -> PreparedTask:
-        """Return a task prepared for the ranks of a run.
+        """Prepare a loaded task for the ranks of a run.
 
         Args:
-            task: as the recipe's [task] returns it.
+            task: the task, as the recipe's [task] returns it.
         """
         raise NotImplementedError
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
-        """Refuse a recipe whose run the model or the data would stop, before it begins.
+        """Reject, before the run begins, a recipe that can't work with this model or these data.
 
         Raises:
-            QuorateError: with what is possible.
+            QuorateError: with a hint on what is possible.
         """
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
@@ -138,7 +139,7 @@ class Workload:
     def settled(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
     ) -> tuple[Recipe, dict[str, Any]]:
-        """Decide what a recipe leaves open, before its run begins.
+        """Resolve the settings that a recipe leaves open, before its run begins.
 
         Returns:
             The recipe with the decisions, and entries of `run.json`.
@@ -149,39 +150,39 @@ class Workload:
         return recipe, {}
 
     def whole(self, returned: Sequence[Any]) -> Any:
-        """Return the parameters to evaluate and to save, from what the ranks of this process have returned."""
+        """Return the parameters to evaluate and save, from the return values of this process's ranks."""
         return returned[0]
 
     def save(
         self, where: Path, ranks: Sequence[int], returned: Sequence[Any], training: PreparedTask, whole: bool
     ) -> None:
-        """Save what only this process has, beside the parameters of `whole` that rank 0 saves.
+        """Save the parts of the model that only this process has, in addition to the parameters that rank 0 saves.
 
         Args:
             where: the run's folder.
-            ranks: of this process.
+            ranks: the ranks of this process.
             whole: whether these are all ranks.
         """
 
     def joined(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
-        """Return the parameters of the whole model, or their digest, when all processes have saved theirs.
+        """Return the parameters of the whole model, or their digest, after all processes have saved their parts.
 
         Args:
-            parameters: of rank 0.
+            parameters: the parameters of rank 0.
             whole: whether one process has run all ranks.
         """
         return parameters
 
     def newest(self, run: Path) -> tuple[int, Tensor] | None:
-        """Return the steps done of a run that has not finished, and its parameters (d,); None if they are unknown."""
+        """Return the completed steps and the latest parameters (d,) of an unfinished run; None if they are unknown."""
         return None
 
     def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
-        """Return the parameters (d,) of a finished run's model, or of a client's own one.
+        """Return the parameters (d,) of a finished run's model, or of a client's personal model.
 
         Args:
-            run: its folder.
-            parameters: that it holds.
+            run: the run folder.
+            parameters: the parameters stored in the run folder.
 
         Raises:
             RunError: if some are missing, or there is no such client.
@@ -194,31 +195,31 @@ class Workload:
         """Return a sentence if one machine would train the same model sooner than all workers; else "".
 
         Args:
-            seconds: of the run.
-            computing: seconds of all workers together.
+            seconds: the duration of the run.
+            computing: the compute seconds of all workers together.
         """
         if not self.fits_one_machine or workers == 1 or not 0 < computing < seconds:
             return ""
         alone, together = units.seconds(computing), units.seconds(seconds)
-        return f"one machine alone is faster: {alone} instead of {together}, if all data may lie there"
+        return f"one machine alone is faster: {alone} instead of {together}, if it may hold all the data"
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
-        """Return lines on the result of a run that only this kind has.
+        """Return the lines of a run's result summary that are specific to this workload.
 
         Args:
             where: the run's folder.
-            facts: what its `run.json` holds.
+            facts: the content of the run's `run.json`.
         """
         return []
 
     def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
-        """Make a stopped run one of another number of ranks, and return what is lost by that, in words.
+        """Adapt a stopped run to `size` ranks, and return descriptions of the state that is discarded.
 
         Args:
             one_process: whether one process writes the checkpoints of all ranks.
 
         Raises:
-            RunError: if the program can't continue with so many.
+            RunError: if the program can't continue with `size` ranks.
         """
         raise NotImplementedError
 
@@ -236,12 +237,12 @@ class Workload:
 
 
 def of(recipe: Recipe, size: int) -> Workload:
-    """Return what a recipe's program trains on a number of ranks."""
+    """Return the `Workload` of a recipe's program on `size` ranks."""
     return named(recipe.plan(size).workload)
 
 
 def of_run(facts: Mapping[str, Any]) -> Workload:
-    """Return what a run has trained, from what its `run.json` holds; release 0.2 noted federations only."""
+    """Return the `Workload` of a stored run from its `run.json`; release 0.2 recorded only whether it was federated."""
     return named(facts.get("workload") or ("federated" if facts.get("federated") else "replicated"))
 
 

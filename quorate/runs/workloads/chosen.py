@@ -1,4 +1,4 @@
-"""A model that all workers have as a whole, whose program chooses by itself how to train it."""
+"""The workload of a replicated model whose program chooses its own training strategy."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from quorate.training.training import Training
 
 
 class Chosen(Replicated):
-    """As any model, but forecasts and results name the way that was chosen."""
+    """A replicated model whose forecasts and results name the strategy that the program chose."""
 
     def facts(self, recipe: Recipe, size: int) -> dict[str, Any]:
-        """Return the entry in which `quorate.runs.observers.choice` writes down the ways."""
+        """Return the empty `run.json` entry in which `quorate.runs.observers.choice` records the strategies."""
         return {CHOICE: []}
 
     def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
@@ -36,7 +36,7 @@ class Chosen(Replicated):
         return lines
 
     def faster_alone(self, seconds: float, computing: float, workers: int) -> str:
-        """Return "": then, one machine has trained alone."""
+        """Return "": if one machine alone were faster, the program would have chosen that."""
         return ""
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
@@ -51,14 +51,14 @@ class Chosen(Replicated):
 
 
 class _Found(Exception):
-    """Ends a simulation."""
+    """Raised to end a simulation as soon as the chosen strategy is known."""
 
     def __init__(self, way: Way) -> None:
         self.way = way
 
 
 class _FirstCommit(NullRecorder):
-    """Ends a simulation at its first step, when the way is known."""
+    """A recorder that ends a simulation at its first step, when the strategy is known."""
 
     def commit(
         self,
@@ -74,7 +74,7 @@ class _FirstCommit(NullRecorder):
 
 
 def first_way(recipe: Recipe, size: int, training: PreparedTask) -> Way:
-    """Return the way that a program would choose at the start, on the machines of the recipe's cluster."""
+    """Return the strategy that the program would choose at the start, on the machines of the recipe's cluster."""
     try:
         ShortSimulations(recipe, size, training).run(recipe.steps or 1, recorder=_FirstCommit())
     except _Found as found:
@@ -83,7 +83,7 @@ def first_way(recipe: Recipe, size: int, training: PreparedTask) -> Way:
 
 
 def _equivalent(recipe: Recipe, size: int, training: PreparedTask) -> tuple[Recipe, int, PreparedTask]:
-    """Return the recipe of the way that is chosen at the start, with its number of workers, and their training."""
+    """Return a recipe equivalent to the initially chosen strategy, with its number of workers and prepared task."""
     assert isinstance(training, Training)
     way, given = first_way(recipe, size, training), recipe.tables["program"]
     tables, program = tables_of(recipe), {"name": "synchronous_sgd", "steps": recipe.steps, "batch": given["batch"]}

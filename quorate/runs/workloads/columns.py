@@ -1,4 +1,4 @@
-"""A model of parties that have different columns of the same rows, and keep their layers."""
+"""The workload of vertical training: parties have different columns of the same rows, and keep their own layers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quorate.training.training import Training
 
 
 class Columns(Replicated):
-    """The whole model on each rank, which knows its own layers only: it returns NaN for those of other parties."""
+    """A model of which each rank knows only its own party's layers; it returns NaN for the other parties' layers."""
 
     fits_one_machine: ClassVar[bool] = False
 
@@ -33,17 +33,17 @@ class Columns(Replicated):
         return [(f"party {rank}", f"{name}: {what}") for rank, (name, what) in enumerate(parties.items())]
 
     def whole(self, returned: Sequence[Any]) -> Any:
-        """Return the parameters (d,) that the parties of this process know together."""
+        """Merge the layers of this process's parties into one parameter vector (d,)."""
         return completed(returned)
 
     def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
-        """Add the layers of other parties, whose files are beside that of rank 0."""
+        """Return the run's parameters, completed with the other parties' layers from their files in the run folder."""
         return of_all_parties(run, training, super().trained(run, recipe, training, parameters, client))
 
     def save(
         self, where: Path, ranks: Sequence[int], returned: Sequence[Any], training: PreparedTask, whole: bool
     ) -> None:
-        """Write the layers of another party than the first one to a file of its own."""
+        """Write the layers of a party other than the first to that party's own file."""
         if not whole and ranks[0]:
             run_folder.save_parameters(where, returned[0], training.layout, rank=ranks[0])
 
@@ -56,7 +56,8 @@ def of_all_parties(run: Path, training: Training, parameters: Tensor) -> Tensor:
     """Return the parameters (d,) of a model that parties have trained on different machines.
 
     Args:
-        parameters: of rank 0, NaN for the layers that it does not know; the other parties' files are beside its own.
+        parameters: rank 0's parameters, with NaN for the layers that it does not know; the other parties' files are in
+            the same folder.
 
     Raises:
         RunError: if a party's layers are missing.
@@ -77,10 +78,10 @@ def of_all_parties(run: Path, training: Training, parameters: Tensor) -> Tensor:
 
 
 def join_parameters(folder: Path, parameters: Tensor, layout: Layout, size: int) -> Tensor:
-    """Add the layers of the parties that have written to the same folder to those of rank 0.
+    """Merge the layers that other parties wrote to the same folder into rank 0's parameter file.
 
     Args:
-        parameters: of rank 0, (d,), NaN for the layers of other parties.
+        parameters: rank 0's parameters (d,), with NaN for the layers of other parties.
 
     Returns:
         All known parameters (d,).

@@ -23,7 +23,7 @@ from quorate.training.prepared import PreparedTask
 
 
 class Divided(Replicated):
-    """A part of the model on each rank."""
+    """A model of which each rank holds a part."""
 
     fits_one_machine: ClassVar[bool] = False
 
@@ -83,6 +83,6 @@ class Divided(Replicated):
         return Forecast(found.seconds / steps, found.bytes / steps, cast(Energy, used), found.assumptions)
 
     def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
-        """Divide the last checkpoint among another number of stages."""
+        """Repartition the last checkpoint for a different number of pipeline stages."""
         resize_divided(where, recipe, size, one_process)
         return []

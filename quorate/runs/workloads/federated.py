@@ -30,12 +30,12 @@ from quorate.training.training import Training
 
 
 class Federated(Replicated):
-    """The server's model, and those of clients that keep a part for themselves."""
+    """A federation's model: the server's, and the personal models of clients that keep some layers."""
 
     fits_one_machine: ClassVar[bool] = False
 
     def engine(self, recipe: Recipe, asked: str) -> str:
-        """Return the engine of a federation; in the simulator, it has one of its own.
+        """Replace the engine `processes` with `federation`; reject `elastic` and torchrun.
 
         Raises:
             RecipeError: for engines with collective communication.
@@ -74,7 +74,7 @@ class Federated(Replicated):
         return Details([], [], recipe.workers, recipe.cluster, tables)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
-        """Refuse models that noise would damage, and trainings for which epsilon would not hold."""
+        """Reject models that privacy noise would damage, and runs for which epsilon would not hold."""
         assert isinstance(training, Training)
         require_library(recipe)
         require_client_measure(recipe, training)
@@ -102,7 +102,7 @@ class Federated(Replicated):
         return {"federated": True, "readers": readers(recipe, size), **identify_library(recipe)}
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
-        """Return how the model compares with those of clients alone, and who was excluded."""
+        """Return lines on how the model compares with clients that train alone, and on excluded clients."""
         from quorate.federated.comparison import summary_lines
         from quorate.federated.encrypted_proofs import FORGED
         from quorate.federated.round_log import excluded_clients

@@ -35,7 +35,7 @@ class Regression(Federated):
     """The model of the program `regression`."""
 
     def adapt(self, recipe: Recipe, task: Any) -> Any:
-        """Give a table's task the model of the regression."""
+        """Return a table's task with its model replaced by that of the regression."""
         design = _build_design(recipe, task)
         return adapt_task(task, design.family, describe_predictions(design))
 
@@ -48,7 +48,7 @@ class Regression(Federated):
         return [("warning" if isinstance(each, Problem) else "model", each) for each in self.expected(recipe, training)]
 
     def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
-        """Return what is regressed, and a warning if the sites are not real ones."""
+        """Return a description of the regression model, and a warning if the sites are not real ones."""
         assert isinstance(training, Training)
         design = _build_design(recipe, training.task)
         chosen = "; this follows from the target, and `family` in [program] chooses another"

@@ -1,4 +1,4 @@
-"""A model that all workers have as a whole; this is the default, which other kinds of runs change."""
+"""The workload of a model that is replicated on all workers; the default, from which other workloads derive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Replicated(Workload):
     fits_one_machine: ClassVar[bool] = True
 
     def load(self, recipe: Recipe, task: Any, size: int, device: str) -> PreparedTask:
-        """Partition the data among the ranks that train; some may have what an attack gives them."""
+        """Partition the data among the training ranks, and apply the attack's data poisoning if there is any."""
         return recipe.poisoned(Training(task, recipe.partition, recipe.plan(size).trainers, recipe.rand, device), size)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
@@ -38,7 +38,7 @@ class Replicated(Workload):
         ShortSimulations(recipe, size, training, trains=True).run(1)
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
-        """Return the measures of the validations that [study] has asked for."""
+        """Return lines with the metrics of the validations that [study] has asked for."""
         if not (where / "study.json").exists():
             return []
         from quorate.runs.federation.study import describe_study

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Table(Replicated):
-    """Rows of a table, which servers divide among themselves."""
+    """An embedding table whose rows are sharded across servers."""
 
     on_gpus: ClassVar[bool] = False
 
@@ -49,7 +49,7 @@ class Table(Replicated):
         return super().settled(recipe, size, training, simulated=simulated)
 
     def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
-        """Parse all streamed rows, of which a run finds a bad one only when it gets there."""
+        """Parse all streamed rows now, since a run finds a bad row only when it reaches it, and return their count."""
         train = training.task.train
         if isinstance(train, Data):
             return []
@@ -68,14 +68,14 @@ def _is_dense(recipe: Recipe) -> bool:
 
 
 def _with_sparse_storage(recipe: Recipe) -> Recipe:
-    """Return a recipe that sends as much, but does not allocate the whole table for a few steps."""
+    """Return the recipe with sparse storage, which sends the same bytes but does not allocate the whole table."""
     if not _is_dense(recipe):
         return recipe
     return replace(recipe, tables={**recipe.tables, "program": {**recipe.tables["program"], "storage": "sparse"}})
 
 
 def _require_memory(recipe: Recipe, training: PreparedTask, what: str, parts: int) -> None:
-    """Refuse a dense table of which one of so many parts does not fit into this machine's memory."""
+    """Reject a dense table if one of its `parts` shards does not fit into this machine's memory."""
     if not (_is_dense(recipe) and isinstance(training, SparseTraining)):
         return
     like = training.initial(torch.empty(0, dtype=torch.int64))

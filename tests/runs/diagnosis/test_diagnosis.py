@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 
 def test_a_good_model_is_compared_with_a_constant_guess(tmp_path, monkeypatch):
     found = diagnosed(tmp_path, monkeypatch)
-    assert found["sentence"] == "Accuracy 1, beside 0.25 of a constant guess."
+    assert found["sentence"] == "Accuracy 1 (majority-class baseline: 0.25)."
     assert (found["cause"], found["samples"], found["experiments"]) == (None, 0, [])
     assert found["values"] == {"this run": 1.0, "a constant guess": 0.25}
     assert sum(map(sum, found["classes"])) == 480
@@ -116,7 +116,9 @@ def test_costly_experiments_wait_for_a_confirmation(tmp_path, monkeypatch, capsy
     found = diagnosed(tmp_path, monkeypatch, lr=0.0005)
     assert (found["cause"], found["samples"]) == (None, 0)
     assert "quorate diagnose" in found["why"]
-    with pytest.raises(RunError, match=r"nobody has confirmed the experiments. The experiments take about \d+ times"):
+    with pytest.raises(
+        RunError, match=r"need confirmation, but there is no terminal to ask in. The experiments take about \d+ times"
+    ):
         diagnose_command(tmp_path / "run")
     diagnose_command(tmp_path / "run", yes=True, as_json=True)
     found = json.loads(capsys.readouterr().out.splitlines()[-1])

@@ -26,7 +26,7 @@ def test_the_command_line_names_an_engine(tmp_path, monkeypatch, capsys):
     recipe = write_task(tmp_path, 4)
     assert call(monkeypatch, "run", recipe, "--engine", "simulator", "--out", tmp_path / "run") == 0
     assert run_folder.read(tmp_path / "run")["engine"] == "simulator"
-    assert "--minimum is for elastic runs" in refusal(monkeypatch, capsys, "run", recipe, "--minimum", 2)
+    assert "--minimum applies only to elastic runs" in refusal(monkeypatch, capsys, "run", recipe, "--minimum", 2)
 
 
 def test_a_federation_has_an_engine_of_its_own():

@@ -171,9 +171,9 @@ def test_a_server_refuses_audits_of_masked_updates_without_auditors(tmp_path):
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("number = 0", "must hold tables"),
+        ("number = 0", "must contain only"),
         ('[[client]]\nnumber = 0\nkey = "abc"', r"\[\[client\]\] 1, `key`"),
-        (f'[[client]]\nnumber = 0\nkey = "{"ab" * 32}"\ndata = "nowhere"', "are no folder"),
+        (f'[[client]]\nnumber = 0\nkey = "{"ab" * 32}"\ndata = "nowhere"', "is not a folder"),
     ],
 )
 def test_an_invalid_list_of_clients_is_refused(tmp_path, text, says):

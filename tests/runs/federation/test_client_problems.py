@@ -97,7 +97,7 @@ BAD = {
         {"task": TASK.replace(" - 1, 2)", " - 1, 2).double()").replace(":-1],", ":-1].double(),")},
         "does not fit this client's task: its `parameters` is float32[6], not float64[6]",
     ),
-    "a single sample": ({"rows": ROWS[:1]}, "this client has 1 of at least 2 samples to train on"),
+    "a single sample": ({"rows": ROWS[:1]}, "this client needs at least 2 samples to train on, but has 1"),
 }
 
 
@@ -147,8 +147,8 @@ def test_other_code_of_the_task_is_told_to_both_sides(tmp_path, identities):
     outcome, _, log, problem = federated(tmp_path, identities, odd)
     assert isinstance(outcome, dict)
     assert problem in ("", "its `task.py` is not the server's")
-    assert "client 2 `c2` trains by other code: its `task.py` is not the server's" in log
-    assert any(line.startswith("the server says: `task.py` is another version here") for line in log)
+    assert "client 2 `c2` trains with different code: its `task.py` is not the server's" in log
+    assert any(line.startswith("the server says: `task.py` differs between this client and the server") for line in log)
     assert sum("task.py" in line for line in log) == 2
 
 

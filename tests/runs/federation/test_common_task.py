@@ -117,7 +117,7 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
     error, results, log = asyncio.run(asyncio.wait_for(main(), 100))
     assert "don't fit the others': your `age` has a median of 5" in error.problem
     assert "write factor = 0.001 below [columns.age] in site.toml" in error.hint
-    assert "client `c2` (2) may not fit the others': `age` has another scale" in "".join(log)
+    assert "client `c2` (2) may not fit the others': `age` has a different scale" in "".join(log)
     assert results[-1]["steps"] == 20
     model = quorate.load(tmp_path / "run").model  # without the sites' data
     assert model(torch.zeros(4, 5)).shape == (4, 2)

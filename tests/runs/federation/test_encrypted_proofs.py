@@ -21,7 +21,7 @@ def load(**changes):
     ("changes", "why"),
     [
         ({"task": {"name": "digits"}}, "10 outputs"),
-        ({"task": {"hidden": 2000}}, "ciphertexts, and 512 are possible"),
+        ({"task": {"hidden": 2000}}, "ciphertexts, but the limit is 512"),
         ({"early_stopping": {"metric": "accuracy"}}, "early stopping"),
     ],
 )
@@ -39,6 +39,11 @@ def test_rows_that_are_not_standardised_are_refused():
 
 def test_the_limits_are_described():
     text = " ".join(text for _, text in describe_proofs(*load()))
-    for words in ("signs at most 12", "probability of about 0.8 x", "not to be true", "no third party has audited"):
+    for words in (
+        "signs at most 12",
+        "probability of about 0.8 x",
+        "not that they are true",
+        "no third party has audited",
+    ):
         assert words in text
     assert describe_proofs(*load(privacy={"secure_aggregation": True})) == []

@@ -41,7 +41,9 @@ def test_epsilon_is_that_of_the_client_that_takes_part_most():
     chosen = recipe(noise="local", max_epsilon=1.3)
     assert expected_epsilon(chosen) == pytest.approx(epsilon({Release(5.0): 7}, 1e-5))
     text = epsilon_of_clients(chosen)
-    assert text.startswith("at most 2.12 after all rounds for a client in 7 of them, delta = 1e-05: reasonable")
+    assert text.startswith(
+        "at most 2.12 after all rounds for a client that takes part in 7 of them, delta = 1e-05: reasonable"
+    )
     assert text.endswith("; `max_epsilon` = 1.3 ends the run after about 2 of 10 rounds")
 
 

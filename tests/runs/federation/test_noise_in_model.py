@@ -26,7 +26,7 @@ def effect(workers, privacy, optimizer="adam", hidden=64, **program):
 
 
 def ratio(text):
-    return float(re.search(r"it is ([\d.,]+) times", text)[1].replace(",", ""))
+    return float(re.search(r"its norm is ([\d.,]+) times", text)[1].replace(",", ""))
 
 
 def test_noise_is_as_long_as_is_said():
@@ -56,7 +56,7 @@ def test_more_clients_or_less_noise_make_up_for_it_if_epsilon_allows():
 
 def test_clients_with_few_examples_are_told_how_many_they_need():
     privacy = {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}
-    assert "is small beside what examples teach" in effect(3, privacy, batch=50)
+    assert "is small compared with what is learned from the examples" in effect(3, privacy, batch=50)
     text = effect(3, privacy, batch=2, hidden=1500, rounds=1)
     assert ratio(text) == pytest.approx(math.sqrt(112_510) / (2 * math.sqrt(3 * 240)), rel=0.05)
-    assert re.search(r"about [\d,]+ examples of each client, in batches of \d+", text)
+    assert re.search(r"about [\d,]+ examples per client, in batches of \d+", text)

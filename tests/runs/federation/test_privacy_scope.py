@@ -52,7 +52,7 @@ def test_the_unit_and_what_is_not_covered_are_named():
     assert lines["epsilon protects"].startswith("one rating, not a user")
     assert "evaluations" in lines["not covered"]
     lines = dict(describe_scope(recipe_of(CLIENTS, cohort=2), training_of()))
-    assert "don't learn which clients were selected" in lines["epsilon protects"]
+    assert "don't know which clients were selected" in lines["epsilon protects"]
     assert "losses" in lines["not covered"]
     assert describe_scope(recipe_of({"clip_norm": 1.0}), training_of()) == []
 
@@ -104,7 +104,7 @@ def test_what_a_step_of_dp_sgd_would_refuse_is_refused_before():
         (EXAMPLES | {"count_noise_multiplier": 1e-200}, {}, "`count_noise_multiplier` must be between"),
         (EXAMPLES | {"example_clip_norm": 1e200}, {}, "standard deviation of the noise, at most"),
         (EXAMPLES | {"delta": 1e-300}, {}, "`delta` must be at least"),
-        ({}, {"over_selection": 1e308}, "`over_selection` is a share of the cohort, at most"),
+        ({}, {"over_selection": 1e308}, "`over_selection` is a fraction of the cohort, at most"),
     ],
 )
 def test_numbers_that_nothing_can_be_computed_with_are_refused(privacy, program, problem):

@@ -75,7 +75,7 @@ def test_names_of_rare_categories_leave_no_site_unless_the_recipe_has_them(tmp_p
     known = recipe(tmp_path, {"categories": {"ward": ["rare", "b", "a"]}})
     found = {each.name: each.categories for each in told(known, site(30), "sick")}
     assert (found["ward"], found["sick"]) == (("a", "b", "rare"), ())
-    with pytest.raises(DataError, match="`sick` can't be predicted: of too few classes"):
+    with pytest.raises(DataError, match="`sick` can't be predicted: fewer than two of its classes"):
         merged([told(known, site(30), "sick")] * 2)
 
 
@@ -120,4 +120,4 @@ def test_the_forecast_contains_the_counts(tmp_path):
     chosen = recipe(tmp_path, max_epsilon=0.5)
     text = epsilon_of_examples(chosen, chosen.training(3, tmp_path))
     assert ", with the counts by which sites agree on columns, delta" in text
-    assert text.endswith("; `max_epsilon` = 0.5 ends the run before")
+    assert text.endswith("; `max_epsilon` = 0.5 ends the run earlier")

@@ -88,7 +88,7 @@ def test_split_learning_equals_the_simulation_to_the_bit_though_clients_reconnec
     (client,) = (tmp_path / "home-2").glob("*/parameters.safetensors")
     assert client.read_bytes() == (tmp_path / "simulated" / "parameters.safetensors").read_bytes()
     assert final_model.load(client.parent).module(torch.zeros(2, 4)).shape == (2, 3)
-    with pytest.raises(RunError, match="is of a server, and its clients alone have the model"):
+    with pytest.raises(RunError, match="is a server's run folder, and only the clients have the model"):
         final_model.load(tmp_path / "run")
 
 
@@ -142,7 +142,7 @@ def test_a_client_that_sends_another_form_of_tensors_is_left_behind(tmp_path, id
             await asyncio.gather(clients[0], clients[2])
             with pytest.raises(RunError, match=r"rank 0 has sent float32\[40\] instead of float32\[45\]"):
                 await clients[1]
-            assert any(line.startswith("client 1 `c1` trains by other code: its `blobs.py`") for line in it.log)
+            assert any(line.startswith("client 1 `c1` trains with different code: its `blobs.py`") for line in it.log)
 
     run(main)
 
@@ -159,7 +159,7 @@ def test_a_message_that_was_changed_on_its_way_to_rank_0_excludes_its_sender(tmp
             it.server.handle(it.server.members[1], gradient, memoryview(forged), frame(gradient, forged))
             assert (await it.running)["steps"] == 30
             await asyncio.gather(clients[0], clients[2])
-            problem = "it has sent rank 0 a message that can't be decrypted: it was changed, repeated or left out"
+            problem = "it has sent rank 0 a message that can't be decrypted: it was modified, repeated or dropped"
             assert any(problem in line for line in it.log)
 
     run(main)
@@ -184,7 +184,7 @@ def test_clients_that_do_not_fit_are_rejected_with_the_reason(tmp_path, identiti
                 await first
             clients = [second, it.join(1)]
             await it.done(2)
-            with pytest.raises(RunError, match="another process takes part as `c1`"):
+            with pytest.raises(RunError, match="another process is already taking part as `c1`"):
                 await it.join(1)
             await asyncio.gather(it.running, *clients)
 
@@ -200,7 +200,7 @@ def test_a_client_that_is_started_again_has_left_the_run(tmp_path, identities):
             await it.done(5)
             it.server.members[2].process = "0" * 32  # as if its process had been killed
             it.network.fail()
-            with pytest.raises(RunError, match="the run continues without `c2`: its process was started again"):
+            with pytest.raises(RunError, match="the run continues without `c2`: its process was restarted"):
                 await clients[2]
             await it.done(20)
 

@@ -49,7 +49,7 @@ def test_without_the_authority_s_key_the_operator_is_reminded_30_and_7_days_befo
     (server.folder / "ca.key").unlink()
     nothing, first, again, second, last = said(server, monkeypatch, (0, 71, 72, 94, 101))
     assert (nothing, again) == ([], [])
-    how = f"where `ca.key` is, type `quorate federation invite {server.folder} north --renew`"
+    how = f"on the machine that has `ca.key`, type `quorate federation invite {server.folder} north --renew`"
     assert first == [first[0]]
     assert f"in 29 days: {how}, and copy `federation.json` to this server" in first[0]
     assert "in 6 days" in second[0]

@@ -35,7 +35,7 @@ def test_residuals_begin_anew_when_the_server_repeats_a_round():
     assert received[-1].keys() == {"codec", "algorithm"}
     memory, _ = noticing(memory, Request(2, {}, {}))
     assert received[-1].keys() == {"algorithm"}
-    assert log == ["the server continues from a backup: this client repeats the rounds 3 to 5"]
+    assert log == ["the server has resumed from a backup: this client repeats the rounds 3 to 5"]
     memory, _ = noticing(memory, Request(3, {}, {}))
     assert received[-1].keys() == {"codec", "algorithm"}
     assert int(leaf(memory, "round")) == 3

@@ -46,7 +46,7 @@ def test_files_outside_the_recipes_folder_are_refused(name, tmp_path):
     chosen.write_text(FED_AVG.read_text().replace('name = "digits"', 'name = "../mine.py:own"'))
     recipe = load(chosen)
     recipe.tables["task"]["name"] = f"{name}:own"
-    with pytest.raises(RunError, match="which is no file below"):
+    with pytest.raises(RunError, match="which is not a file below"):
         write_app(tmp_path / "app", recipe, tmp_path / "out")
 
 

@@ -315,7 +315,7 @@ def states_that_do_not_fit_are_reported():
         train(model, optimizer, range(3))
         saved = save(model, optimizer, loop, of_rank_zero=True)
     for loads_model, program, message in (
-        (True, "diloco", "lacks the own state of some processes"),
+        (True, "diloco", "lacks the local state of some processes"),
         (False, "diloco", "not those that it was saved with"),
         (True, "local_sgd", "program = diloco, and the loop has local_sgd"),
     ):
@@ -328,7 +328,7 @@ def states_that_do_not_fit_are_reported():
             if program == "local_sgd":
                 with pytest.raises(QuorateError, match="does not belong to this loop"):
                     loop.load_state_dict(saved[2])
-                with pytest.raises(QuorateError, match="no state of a loop"):
+                with pytest.raises(QuorateError, match="not the state of a loop"):
                     loop.load_state_dict(saved[1])
         assert_replicated(model)
 

@@ -55,7 +55,7 @@ def test_exchanges_are_those_of_the_copies(monkeypatch, capsys, tmp_path):
     [
         ({"task": {"name": "layers.py:equal_layers", "layers": 2}}, "has 2 units", "stage = 2"),
         ({"cluster": {"memory": "15 kB"}}, "of memory", "stage = 6 in [mesh] and workers = 6"),
-        ({"mesh": {"order": [0, 1]}}, "`order` has the numbers from 0 to 2", "order = [0, 1, 2]"),
+        ({"mesh": {"order": [0, 1]}}, "`order` must list the numbers from 0 to 2", "order = [0, 1, 2]"),
     ],
 )
 def test_what_can_not_run_is_refused(changes, problem, hint, monkeypatch, capsys, tmp_path):

@@ -184,7 +184,7 @@ def test_a_forgotten_nonce_is_not_held_against_the_worker(monkeypatch, capsys):
     ("task", "version", "doubt"),
     [
         ("tasks.py:weighted", "", "weighted this loss by the number of samples"),
-        ("tasks.py:plain", "", "results of such trainings were corrected since"),
+        ("tasks.py:plain", "", "results of such runs have since been corrected"),
         ("tasks.py:plain", "9.1", "the proof is of version 9.1"),
         ("tasks.py:weighted", None, None),
         ("digits", "", None),

@@ -113,7 +113,7 @@ def lines_of(run):
         (lambda lines: lines[:2] + lines[3:], "it is missing; the next line is round 4"),
         (
             lambda lines: [*lines[:2], lines[2].replace('"client":2', '"client":4'), *lines[3:]],
-            "its replies are not those",
+            "its replies do not match",
         ),
         (lambda lines: [lines[0].replace('"total":', '"total":1'), *lines[1:]], "the weights of its replies"),
     ],

@@ -55,9 +55,9 @@ def test_a_ratio_that_is_no_part_is_refused_with_one_that_can_be_typed_in(name, 
     [
         (
             [{"name": "chain"}],
-            "a recipe does not name `chain`\nhint: one [[codec]] table for each codec, in their order",
+            "`chain` can't be named in a recipe\nhint: one [[codec]] table for each codec, in their order",
         ),
-        ([{"name": "chain", "parts": []}], "a recipe does not name `chain`"),
+        ([{"name": "chain", "parts": []}], "`chain` can't be named in a recipe"),
         ([{"name": "chains"}], "unknown codec `chains`\nhint: known: `adaptive`, `bf16`"),
         ([TABLES["error_feedback"]], "`error_feedback` wraps the codecs that follow it, but there are none"),
         ([TABLES["int8"], TABLES["error_feedback"]], 'put [[codec]] name = "error_feedback" first'),

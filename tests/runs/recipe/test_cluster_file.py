@@ -49,7 +49,7 @@ def test_links_may_be_given_node_by_node(tmp_path):
 def test_missing_links_are_refused(tmp_path):
     without = WHOLE.replace('uplink = "100 Mbit/s"\n', "")
     assert refusal(tmp_path, without) == (
-        'cluster file `FILE` has no `uplink` for 2 ranks, from rank 0 on\nhint: uplink = "100 Mbit/s"'
+        'cluster file `FILE` has no `uplink` for 2 ranks, starting with rank 0\nhint: uplink = "100 Mbit/s"'
     )
     one = without + '[[node]]\nranks = [0]\nuplink = "2 Mbit/s"\n'
     assert "has no `uplink` for rank 1\nhint" in refusal(tmp_path, one)

@@ -17,7 +17,7 @@ def recipe(**changes):
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"workers": 10**9}, "may have 1,000,000 workers, got 1,000,000,000"),
+        ({"workers": 10**9}, "may have at most 1,000,000 workers, got 1,000,000,000"),
         ({"simulator": {"threads": 4097}}, r"\[simulator\] `threads` may be 4,096 at most, got 4097"),
         ({"processes": {"timeout": 1e300}}, "`timeout` may be 1,000,000,000 at most"),
         ({"task": {"name": "tiny_gpt", "layers": 10**9}}, "`layers` may be 1,000 at most"),
@@ -43,7 +43,7 @@ def test_long_trainings_are_accepted():
 
 
 def test_workers_of_the_command_line_have_the_same_limit():
-    with pytest.raises(RecipeError, match="may have 1,000,000 workers"):
+    with pytest.raises(RecipeError, match="may have at most 1,000,000 workers"):
         recipe().plan(10**9)
 
 

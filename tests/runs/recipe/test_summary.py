@@ -53,7 +53,7 @@ def test_a_federation_s_minimum_of_samples_is_stated(require, least):
 
 
 def test_rounds_of_one_client_are_pointed_out():
-    note = "warning: a round of one client shows its update to all, as the difference of two models"
+    note = "warning: a round with a single client reveals its update to everyone, as the difference between two models"
     assert note in lines(FEDERATED)
     assert note not in lines(FEDERATED + "\nquorum = 2")
     assert note not in lines('fed_buff"\nrounds = 3\nconcurrency = 3\nbuffer = 2')

@@ -29,7 +29,7 @@ def test_a_useless_model_without_a_known_cause_is_not_called_good(tmp_path):
 
 def test_baselines_and_classes_are_tables(tmp_path):
     text = baselines(load(write_run(tmp_path / "a", diagnosis=FOUND)))
-    assert "100 gradients of single samples" in text
+    assert "100 per-sample gradients" in text
     assert "<td>3</td><td>0</td>" in text
 
 

@@ -110,7 +110,7 @@ def test_who_is_worse_off_is_counted(tmp_path):
     write_federation(tmp_path / "a")
     known = clients(tmp_path / "a")
     worse = int((known.values["federated"] < known.values["alone"]).sum())
-    assert f"{worse} of 8 have a better figure alone" in served(known).reading
+    assert f"{worse} of 8 have a better result alone" in served(known).reading
 
 
 def test_distance_of_labels_by_hand():

@@ -33,7 +33,7 @@ def test_an_unknown_format_measure_or_axis_is_refused(runs, tmp_path):
     pytest.importorskip("matplotlib", reason="needs `pip install -e '.[figures]'`")
     with pytest.raises(RecipeError, match="did you mean `accuracy`"):
         figure_file.write(runs, tmp_path / "a.pdf", "acuracy")
-    with pytest.raises(RecipeError, match="`time` is no axis"):
+    with pytest.raises(RecipeError, match="`time` is not a known axis"):
         figure_file.write(runs, tmp_path / "a.pdf", None, "time")
 
 

@@ -28,13 +28,13 @@ def test_the_best_of_each_column_is_marked(tmp_path):
 
 def test_luck_is_not_ranked(tmp_path):
     folders = [write_run(tmp_path / name, steps=30, speed=speed) for name, speed in (("a", 1), ("b", 2))]
-    assert "one run each can be luck: --seeds 5" in shown(folders)
+    assert "with one run each, a difference can be luck: --seeds 5" in shown(folders)
     for seed, folder in enumerate(folders):
         (folder / "recipe.toml").write_text(f"seed = {seed}\nworkers = 2\n")
         facts = json.loads((folder / "run.json").read_text())
         (folder / "run.json").write_text(json.dumps(facts | {"seed": seed}))
     assert best(cells(list(map(load, folders)))) == [(1, "clock")]
-    assert "runs that differ in their seed alone are not ranked" in shown(folders)
+    assert "runs that differ only in their seed are not ranked" in shown(folders)
 
 
 def test_unfinished_runs_and_unlike_clocks_do_not_compete(tmp_path):
@@ -79,5 +79,5 @@ def test_names_can_not_steer_the_terminal(tmp_path):
 
 def test_runs_with_different_objectives_are_named(tmp_path):
     folders = [write_run(tmp_path / name, objective=name) for name in ("samples", "workers")]
-    assert "workers: all workers count alike; elsewhere by their numbers of samples" in shown(folders)
-    assert "count alike" not in shown(folders[:1] * 2)
+    assert "workers: all workers count equally; in the other runs, by their numbers of samples" in shown(folders)
+    assert "count equally" not in shown(folders[:1] * 2)

@@ -105,5 +105,5 @@ def test_targets_are_read_as_people_write_them(text, expected, tmp_path):
 
 
 def test_a_measure_that_no_run_has_is_refused(tmp_path):
-    with pytest.raises(QuorateError, match=r"(?s)no run has a measure `acuracy`.*did you mean `accuracy`"):
+    with pytest.raises(QuorateError, match=r"(?s)no run has a metric `acuracy`.*did you mean `accuracy`"):
         Target.parse("acuracy=0.9").found_in([record(tmp_path, "a", [0.5])])

@@ -98,7 +98,7 @@ def test_such_a_loss_is_named_where_workers_or_examples_have_their_own():
 
 def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
     recipe = recipe_of(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
-    with pytest.raises(SelfCheckError, match="no mean over the samples") as raised:
+    with pytest.raises(SelfCheckError, match="not a mean over the samples") as raised:
         forecast.summary(recipe)
     assert "micro_batches = 1" in raised.value.hint
     assert check(make_task(loss=coupled_loss), 2, program=PIPELINE | {"micro_batches": 1}).findings.equal
@@ -356,7 +356,7 @@ def test_a_loss_that_balances_the_classes_of_its_batch_is_named_and_not_refused(
 
     task = make_task(loss=loss, data=Data(X, torch.arange(16) % classes))
     (warning,) = check(task, workers, training={"accumulate": accumulate}).findings.warnings
-    assert "the loss is no mean over the samples" in warning
+    assert "the loss is not a mean over the samples" in warning
 
 
 def test_an_initialisation_by_the_first_batch_is_named():

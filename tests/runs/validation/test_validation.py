@@ -203,7 +203,7 @@ def test_other_tasks_with_classes_have_folds_too(tmp_path):
 @pytest.mark.integration
 def test_check_counts_the_trainings(tmp_path, data):
     lines = dict(summary(make_recipe(tmp_path, program=SYNCHRONOUS, study=BOTH), data))
-    assert lines["study"].startswith("the run takes 7 trainings: one of all training rows, 2 without one fold each, 4 ")
+    assert lines["study"].startswith("the run trains 7 models: one on all training rows, 2 without one fold each, 4 ")
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_check_counts_the_trainings(tmp_path, data):
         ({"study": {"times": [1.0]}}, "belong to the cohort's description"),
         ({"study": {"min_cell": 9}}, "has no effect"),
         ({"workers": 1}, "needs 2 to 50 sites, and there are 1"),
-        ({"workers": 3, "privacy": {"secure_aggregation": True}}, "a secure sum has 2, but `min_clients` is 3"),
+        ({"workers": 3, "privacy": {"secure_aggregation": True}}, "a secure sum has 2 updates, but `min_clients` is 3"),
         ({"aggregator": {"name": "trimmed_mean", "f": 2}, "workers": 5}, "without one of 5 sites"),
         ({"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}, "would spend the privacy budget again"),
         ({"algorithm": {"name": "ditto"}}, "personal models of `ditto`"),

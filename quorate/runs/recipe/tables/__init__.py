@@ -1,4 +1,4 @@
-"""Tables of recipes that describe more than a component with its settings: a file of its name builds each.
+"""Builders for recipe tables that need more than a component and its settings: one file per table, of the same name.
 
-It holds `(recipe, table) -> part`; other tables are built by `quorate.core.registry`.
+Each file defines a function `(recipe, table) -> component`; all other tables are built by `quorate.core.registry`.
 """

@@ -1,4 +1,4 @@
-"""[attack] and [adversary]: who attacks a training, and how."""
+"""[attack] and [adversary]: which workers attack a training run, and how."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def attack(recipe: Recipe, table: Mapping[str, Any]) -> Adversary:
-    """Return who carries out an attack.
+    """Build the `Adversary` from the tables [attack] and [adversary].
 
     Raises:
         RecipeError: if the settings contradict each other.

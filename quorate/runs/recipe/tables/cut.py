@@ -10,6 +10,6 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def cut(recipe: Recipe, table: Mapping[str, Any]) -> Any:
-    """Return a cut, with the machines of so many stages if it asks for them."""
+    """Build the [cut] component, and pass it the pipeline's machines if it takes them."""
     depends = "machines" in registry.settings(registry.find("cut", table.get("name"), recipe.folder))
     return registry.build("cut", table, {"machines": recipe.machines} if depends else {}, recipe.folder)

@@ -30,15 +30,15 @@ _TYPICAL = 100e3  # bytes of activations, by which codecs are compared
 
 
 def machines(recipe: Recipe, stages: int) -> Pipeline:
-    """Return the machines of a recipe's pipeline with so many stages, as a cut receives them."""
+    """Return the machines of a recipe's pipeline with `stages` stages, in the form that a cut receives."""
     return stage_machines(recipe.program.keywords, recipe.cluster, recipe.rand, stages)
 
 
 def stage_machines(settings: Mapping[str, Any], cluster: Cluster, rand: Rand, stages: int) -> Pipeline:
-    """Return the machines of a pipeline with so many stages; a stage's copies count as the least of them.
+    """Describe the machine of each pipeline stage; of a stage's replicas, the slowest and smallest counts.
 
     Args:
-        settings: of the program.
+        settings: the program's settings.
         rand: the run's random stream.
     """
     mesh, schedule, batch, micro_batches = (settings[key] for key in ("mesh", "schedule", "batch", "micro_batches"))
@@ -71,7 +71,7 @@ def mean_speeds(cluster: Cluster, size: int, rand: Rand) -> list[float]:
 
 
 def machine_speeds(cluster: Cluster, size: int, rand: Rand) -> list[float]:
-    """Return each machine's seconds per sample, the mean if it varies; those to be measured count as the others."""
+    """Return each machine's mean seconds per sample; machines still to be measured get the mean of the others."""
     speeds = mean_speeds(cluster, size, rand)
     known = [each for each in speeds if isfinite(each)]
     return [each if isfinite(each) else fmean(known or [1.0]) for each in speeds]
@@ -79,12 +79,12 @@ def machine_speeds(cluster: Cluster, size: int, rand: Rand) -> list[float]:
 
 @lru_cache(maxsize=64)
 def sent_bytes(codec: Codec, size: float) -> float:
-    """Return the bytes that are sent for so many bytes of activations."""
+    """Return the bytes that are sent after a codec has encoded `size` bytes of activations."""
     return size if isinstance(codec, Identity) else message_cost(Exchange(codec), size, 2).sent
 
 
 def bytes_of_parameter(optimizer: Optimizer, local_steps: int) -> float:
-    """Return the memory that training one parameter takes: its value, gradient and optimizer state.
+    """Return the bytes that training needs per parameter: its value, gradient and optimizer state.
 
     With local steps, the last average is kept, too.
     """

@@ -21,7 +21,7 @@ def mesh(recipe: Recipe, table: Mapping[str, Any]) -> Mesh:
 
 
 def with_speeds(mesh: Mesh, cluster: Cluster, size: int, rand: Rand) -> Mesh:
-    """Return a mesh whose `shares` are numbers.
+    """Return the mesh with `shares = "speed"` replaced by numbers from the machines' speeds.
 
     Raises:
         RecipeError: if the machines' speeds are not known.
@@ -32,8 +32,8 @@ def with_speeds(mesh: Mesh, cluster: Cluster, size: int, rand: Rand) -> Mesh:
     seconds = mean_speeds(cluster, size, rand)
     if not all(isfinite(each) and each > 0 for each in seconds):
         raise RecipeError(
-            '[mesh] `shares` = "speed" needs the speed of each machine, but [cluster] `seconds_per_sample` is no time'
-            " above 0 for all of them",
+            '[mesh] `shares` = "speed" needs the speed of each machine, but [cluster] `seconds_per_sample` is not a'
+            " positive time for all of them",
             "shares = [2, 1]",
         )
     return mesh.with_speeds(seconds)

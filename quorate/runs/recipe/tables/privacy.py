@@ -15,10 +15,10 @@ from quorate.privacy import Privacy
 
 
 def privacy(folder: Path, settings: PrivacySettings) -> PrivacyLink:
-    """Return the protection of updates.
+    """Build the `Privacy` that protects updates, with its secure aggregation protocol if there is one.
 
     Args:
-        folder: where files that the recipe names are looked for.
+        folder: the folder in which files that the recipe names are looked up.
     """
     table = settings.secure_aggregation
     if table is False:

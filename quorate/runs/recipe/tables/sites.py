@@ -12,7 +12,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 
 def sites(recipe: Recipe, table: Mapping[str, Any]) -> Sites:
-    """Return the sites of a recipe's workers.
+    """Return the groups of workers that share fast links, from [sites] or else from [cluster].
 
     Raises:
         RecipeError: if neither table names them.

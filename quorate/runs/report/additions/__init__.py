@@ -1,7 +1,7 @@
-"""What only some runs have in their reports: each file here adds pictures, or tables as HTML.
+"""Report sections that only some runs have: each file here adds figures, or tables as HTML.
 
-It is for runs with something of its name: an entry of `run.json` or of `trace.json`, or a file in the run's folder. It
-holds `pictures(record)` or `tables(record)`.
+A file applies to runs that have something of its name: an entry of `run.json` or of `trace.json`, or a file in the run
+folder. It defines `pictures(record)` or `tables(record)`.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ _NAMES = sorted(each.name for each in iter_modules(__path__))
 
 
 def pictures(record: RunRecord) -> Iterator[Picture]:
-    """Yield the pictures that only some runs have."""
+    """Yield the optional figures that apply to a run."""
     yield from _added(record, "pictures")
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield the tables that only some runs have."""
+    """Yield the optional HTML tables that apply to a run."""
     yield from _added(record, "tables")
 
 
 def _added(record: RunRecord, what: str) -> Iterator[Any]:
+    """Yield the results of the function named `what` from each addition module that applies to a run."""
     for name in _NAMES:
         if record.facts.get(name) or getattr(record.trace, name, None) or any(record.folder.glob(f"{name}*.jsonl")):
             yield from getattr(import_module(f"{__name__}.{name}"), what, lambda record: ())(record)

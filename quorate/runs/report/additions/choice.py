@@ -1,4 +1,4 @@
-"""How the program `auto` has trained, and why it has changed its way."""
+"""The report section on which strategies the program `auto` chose, and why it changed them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from quorate.runs.report.run_record import RunRecord
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield each way with the step at which it began."""
+    """Yield an HTML table of each chosen strategy with the step at which it began."""
     rows = [[str(each["step"]), each["way"]] for each in record.facts["choice"]]
-    yield str(macros().table_section("Choices of the program", ("from step", "way and reason"), rows, kind="text"))
+    yield str(macros().table_section("Choices of the program", ("from step", "strategy and reason"), rows, kind="text"))

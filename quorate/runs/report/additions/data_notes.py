@@ -1,4 +1,4 @@
-"""What the data hold, and what was assumed or left out where they were read."""
+"""The report section on the data: their content, and what was assumed or left out when they were read."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from quorate.runs.report.run_record import RunRecord
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield the notes."""
+    """Yield the HTML section with the notes on the data."""
     yield str(macros().section("Data", macros().bullets(record.facts["data_notes"])))

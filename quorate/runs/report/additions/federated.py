@@ -13,7 +13,7 @@ from quorate.runs.report.run_record import RunRecord
 
 
 def pictures(record: RunRecord) -> Iterator[Picture]:
-    """Yield the pictures of rounds and clients."""
+    """Yield the figures of a federation's rounds and clients."""
     yield from federation.pictures(record)
 
 
@@ -26,7 +26,7 @@ def tables(record: RunRecord) -> Iterator[str]:
 
 
 def _list_exclusions(record: RunRecord) -> str:
-    """Return the clients that were excluded from the run; "" if there are none."""
+    """Return an HTML table of the clients that were excluded from the run; "" if there are none."""
     rows = [
         (f"client {client}", f"in round {units.count(each.number)}: {why}")
         for each in rounds(record.folder)
@@ -36,7 +36,7 @@ def _list_exclusions(record: RunRecord) -> str:
 
 
 def _summarize_proofs(record: RunRecord) -> str:
-    """Return the number of checked uploads and the size of a forgery that can pass; "" without encrypted proofs."""
+    """Return an HTML table of checked uploads and the size of a forgery that can pass; "" without encrypted proofs."""
     points = [point for point in record.metrics if "checked" in point]
     if not points:
         return ""
@@ -44,16 +44,17 @@ def _summarize_proofs(record: RunRecord) -> str:
     rows = [("checked uploads", f"{checked} in {units.count(len(points))} recorded rounds")]
     if tolerances := [point["proof_tolerance"] for point in points if "proof_tolerance" in point]:
         passes = f"passes a check with a probability of about 0.8 x {max(tolerances):.2g} / e"
-        rows.append(("a forgery of length e", passes))
+        rows.append(("a forgery of norm e", passes))
     note = (
-        "Rows are proven to be those committed, not to be true. Losses are not proven, nor are uploads that were not"
-        " drawn for a check. The key holder is trusted for its verdicts. No third party has audited the method."
+        "The proofs show that the rows are those committed, not that they are true. Losses are not proven, nor are"
+        " uploads that were not drawn for a check. The key holder is trusted for its verdicts. No third party has"
+        " audited the method."
     )
     return str(macros().table_section("Encrypted proofs", (), rows, [note], "text"))
 
 
 def _compared(record: RunRecord) -> str:
-    """Return the comparison of a federation with local-only and centralised training; "" if there is none."""
+    """Return an HTML table that compares a federation with local-only and centralised training; "" if there is none."""
     if "comparison" not in record.facts:
         return ""
     found = compared(record.facts)
@@ -74,7 +75,7 @@ def _compared(record: RunRecord) -> str:
 
 
 def _readers(record: RunRecord) -> str:
-    """Return what each party of a federation could read; "" for other runs."""
+    """Return an HTML table of what each party of a federation could read; "" for other runs."""
     parties = record.facts.get("readers")
     if not isinstance(parties, dict) or not parties:
         return ""

@@ -22,14 +22,14 @@ DENSITY_FROM, SIGMAS = 1e-7, 12.0  # of the picture of the shape
 
 @dataclass(frozen=True)
 class Distribution:
-    """One line of `histogram.jsonl`.
+    """The histogram of one update's elements: one line of `histogram.jsonl`.
 
     Args:
-        entries: d, of which `zeros` are in no bin.
+        entries: the number of elements d; `zeros` of them are zero and in no bin.
         first: the number b of the first bin, which holds 2^(b / 2) <= |x| < 2^((b + 1) / 2).
-        positive: numbers of entries per bin; `negative` is as long.
+        positive: the count of positive elements per bin; `negative` is the same for negative ones.
         sigma: standard deviation; NaN if it is not known, as is `kurtosis`.
-        top: (k, share of the energy that the k largest hold), in the file's order.
+        top: pairs (k, fraction of the energy in the k largest elements), in the file's order.
     """
 
     step: float
@@ -70,7 +70,7 @@ def _distribution(raw: Mapping[str, Any]) -> Distribution:
         or len(positive) != len(negative)
         or not -OUTERMOST <= first <= OUTERMOST + 1 - len(positive)
     ):
-        raise ValueError("bins that can't be")
+        raise ValueError("invalid bins")
     top = tuple((float(_whole(k)), _known(energy)) for k, energy in raw["top"])
     return Distribution(
         step, entries, zeros, first, positive, negative, _known(raw["sigma"]), _known(raw["kurtosis"]), top
@@ -79,31 +79,32 @@ def _distribution(raw: Mapping[str, Any]) -> Distribution:
 
 def _whole(value: Any) -> float:
     if type(value) is not int or not 0 <= value <= LARGEST_COUNT:
-        raise ValueError(f"no number of entries: {str(value)[:40]}")
+        raise ValueError(f"not a valid count: {str(value)[:40]}")
     return float(value)
 
 
 def _counts(values: Any) -> Floats:
     if not isinstance(values, list) or len(values) > 2 * OUTERMOST + 1:
-        raise ValueError("bins that can't be")
+        raise ValueError("invalid bins")
     return np.array([_whole(value) for value in values], dtype=np.float64)
 
 
 def _known(value: Any) -> float:
+    """Return a finite, non-negative number as a float, and None as NaN; raise ValueError for anything else."""
     if value is None:
         return math.nan
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
-        raise ValueError(f"no measure: {str(value)[:40]}")
+        raise ValueError(f"not a valid statistic: {str(value)[:40]}")
     return float(value)
 
 
 def pictures(record: RunRecord) -> list[Picture]:
-    """Draw what a run has recorded of its updates."""
+    """Draw the histograms that a run has recorded of its updates."""
     return drawn(read(record.folder))
 
 
 def drawn(noted: Sequence[Distribution]) -> list[Picture]:
-    """Draw the distributions; [] if there are none."""
+    """Draw the magnitudes, the shape and the top-k energy loss of recorded updates; [] if there are none."""
     drawn = [each for each in noted if len(each.positive)]
     if not noted:
         return []
@@ -114,7 +115,7 @@ def drawn(noted: Sequence[Distribution]) -> list[Picture]:
 
 
 def sizes(noted: Sequence[Distribution]) -> Picture:
-    """Draw the share of entries by step and magnitude."""
+    """Draw a heatmap of the percentage of an update's elements by step and magnitude."""
     noted = _thinned(noted)
     first = min(each.first for each in noted)
     last = max(each.first + len(each.positive) for each in noted)
@@ -153,6 +154,7 @@ def sizes(noted: Sequence[Distribution]) -> Picture:
 
 
 def _colours(z: Floats) -> dict[str, Any]:
+    """Return the colour bar settings for percentages on a logarithmic scale."""
     low, high = math.floor(np.nanmin(np.log10(z))), math.ceil(np.nanmax(np.log10(z)))
     ticks = list(range(low, high + 1))
     return {"title": {"text": "% of entries"}, "tickvals": ticks, "ticktext": [f"{10.0**tick:g}" for tick in ticks]}
@@ -169,7 +171,7 @@ def _sizes_reading(noted: Sequence[Distribution]) -> str:
 
 
 def shape(noted: Sequence[Distribution]) -> Picture:
-    """Draw the density of the entries, in standard deviations, next to the normal one."""
+    """Draw the density of an update's elements, in standard deviations, next to the normal density."""
     chosen = dict.fromkeys((0, len(noted) // 2, len(noted) - 1))
     figure = frame(height=360)
     for colour, i in zip(COLOURS, chosen, strict=False):
@@ -209,11 +211,11 @@ def shape(noted: Sequence[Distribution]) -> Picture:
 
 
 def contraction(noted: Sequence[Distribution]) -> Picture:
-    """Draw the energy that exact top-k would lose of each recorded update, next to its bounds."""
+    """Draw the fraction of each recorded update's energy that exact top-k would lose, next to its bounds."""
     noted, figure = _thinned(noted), frame(height=360)
     for colour, i in zip(COLOURS, range(min(len(each.top) for each in noted)), strict=False):
         ratio = noted[-1].top[i][0] / noted[-1].entries
-        name, steps = f"k = {ratio:.3g} d", [each.step for each in noted]
+        name, steps = f"k = {100 * ratio:.3g} % of d", [each.step for each in noted]
         kept = [each.top[i][0] / each.entries for each in noted]
         lines = [
             (f"{name}: measured", [1 - each.top[i][1] for each in noted], "solid"),
@@ -228,10 +230,10 @@ def contraction(noted: Sequence[Distribution]) -> Picture:
                 name=label,
                 legendgroup=name,
                 line={"color": colour, "width": 2.2 if dash == "solid" else 1.2, "dash": dash},
-                hovertemplate=f"%{{y:.4f}}<extra>{name}</extra>",
+                hovertemplate=f"%{{y:.2%}}<extra>{name}</extra>",
             )
     figure.update_xaxes(title_text="steps")
-    figure.update_yaxes(title_text="‖x - top-k(x)‖² / ‖x‖²", rangemode="tozero")
+    figure.update_yaxes(title_text="‖x - top-k(x)‖² / ‖x‖²", rangemode="tozero", tickformat=".0%")
     return Picture("Energy lost by top-k", figure, _contraction_reading(noted))
 
 
@@ -244,12 +246,13 @@ def _contraction_reading(noted: Sequence[Distribution]) -> str:
         else f"{above} of {len(measured)} measured values are above it: those updates are not bell-shaped."
     )
     return (
-        "The share of an update's energy outside its k largest entries; lower is better. No update can"
-        " be above 1 - k/d; bell-shaped ones stay below (1 - k/d)² (Shi, Chu, Cheung and See 2019). " + verdict
+        "The percentage of an update's energy outside its k largest entries; lower is better. No update can be above 1"
+        " - k/d; bell-shaped ones stay below (1 - k/d)² (Shi, Chu, Cheung and See 2019). " + verdict
     )
 
 
 def _thinned(noted: Sequence[Distribution]) -> Sequence[Distribution]:
+    """Return at most `COLUMNS` evenly spaced distributions."""
     if len(noted) <= COLUMNS:
         return noted
     return [noted[i] for i in np.linspace(0, len(noted) - 1, COLUMNS).round().astype(int)]

@@ -19,7 +19,7 @@ COLOURS = {
     "input_gradient": ("#d55e00", "#f0a878"),
     "weight_gradient": ("#009e73", "#7fcfb7"),
 }
-"""Of a stage's first part, and of its others."""
+"""For each kind of pass: the colour for a stage's first model part, and the colour for its other parts."""
 NAMES = {
     "forward": "forward",
     "backward": "backward",
@@ -29,7 +29,7 @@ NAMES = {
 
 
 def pictures(record: RunRecord) -> list[Picture]:
-    """Draw the schedule of a run's last steps."""
+    """Draw the pipeline schedule of a run's last steps."""
     return [] if record.trace is None else [picture(record.trace, virtual=record.virtual)]
 
 
@@ -90,7 +90,7 @@ def picture(trace: Trace, *, virtual: bool) -> Picture:
 
 
 def _last_steps(rows: Floats, number: int) -> Floats:
-    """Return the passes of the last steps that were recorded: the first one is often slower."""
+    """Return the passes of the last `number` recorded steps; the first step is often slower."""
     counts: dict[tuple[float, ...], int] = {}
     steps = np.empty(len(rows), dtype=np.int64)
     for position in rows[:, _START].argsort(kind="stable"):
@@ -101,7 +101,7 @@ def _last_steps(rows: Floats, number: int) -> Floats:
 
 
 def _labels(held: dict[float, Floats]) -> list[str]:
-    """Return the stage of each rank, and which copy of the model it belongs to, if there are several."""
+    """Return a label for each rank with its stage and, if there are several, its model replica."""
     found, copies = list[tuple[int, int]](), dict[tuple[float, ...], int]()
     stages = {parts: stage for stage, parts in enumerate(dict.fromkeys(tuple(each) for each in held.values()))}
     for each in held.values():
@@ -112,7 +112,7 @@ def _labels(held: dict[float, Floats]) -> list[str]:
 
 
 def _reading(trace: Trace, held: dict[float, Floats], idle: float) -> str:
-    text = "One row per worker; the numbers are those of micro-batches. White: idle, since the worker waits for others."
+    text = "One row per worker; the numbers identify micro-batches. White: idle, since the worker waits for others."
     if any(len(parts) > 1 for parts in held.values()):
         text += " Light: the further parts of the model that a stage holds."
     text += f" The workers were idle for {idle:.0%} of this time."

@@ -1,4 +1,4 @@
-"""What was compared with plain PyTorch before the first step."""
+"""The report section on the self-check, which compares with plain PyTorch before the first step."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from quorate.runs.report.run_record import RunRecord
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield the findings."""
+    """Yield the HTML section with the findings of the self-check."""
     if not record.is_regression:  # it takes no steps to compare
         yield str(macros().section("Self-check", macros().bullets(record.facts["self_check"]["lines"])))

@@ -9,7 +9,7 @@ from quorate.runs.report.run_record import RunRecord
 
 
 def tables(record: RunRecord) -> Iterator[str]:
-    """Yield how many there were, and the first ones."""
+    """Yield an HTML table with the number of damaged samples, and the first few of them."""
     rows = [
         [name, *(str(found.get(key)) for key in ("count", "of", "first"))]
         for name, found in record.facts["skipped"].items()

@@ -16,10 +16,10 @@ MOST = 1e6  # larger scores, and those of NaN or infinity, are drawn as this
 
 
 def pictures(record: RunRecord) -> list[Picture]:
-    """Draw a run's scores; nothing if it has none.
+    """Draw the outlier scores of a run's workers; [] if it has none.
 
     Raises:
-        DataError: if a file of them is damaged.
+        DataError: if a file of scores is damaged.
     """
     paths = sorted(record.folder.glob("suspects*.jsonl"))
     lines = [line for path in paths for line in read_records(path, _scores_of_step, "does not hold outlier scores")]
@@ -34,11 +34,15 @@ def _malicious(record: RunRecord) -> list[int]:
 
 
 def _scores_of_step(line: dict[str, Any]) -> dict[str, Any]:
+    """Parse one line of outlier scores, with large and missing scores capped at `MOST`."""
     scores = {int(rank): MOST if each is None else min(float(each), MOST) for rank, each in line["scores"].items()}
     return {"step": int(line["step"]), "scores": scores}
 
 
 def _scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
+    """Draw the outlier scores over the steps: a line each for the most suspicious workers, and the median of the
+    rest.
+    """
     by_rank: dict[int, dict[int, float]] = {}
     for line in lines:
         for rank, score in line["scores"].items():

@@ -17,7 +17,7 @@ _LARGEST_LOGARITHM = 700.0  # whose exponential is a float
 
 
 def build_forest(study: Study, regression: Regression) -> Forest:
-    """Return the plot of all terms but the intercept."""
+    """Build the forest plot of all regression terms except the intercept."""
     effect, is_ratio = EFFECTS[regression.family], regression.family != "linear"
     rows = list[ForestRow]()
     terms = (each for each in regression.coefficients if each.variable)
@@ -36,7 +36,7 @@ def build_forest(study: Study, regression: Regression) -> Forest:
 
 
 def describe_effects(study: Study, regression: Regression) -> str:
-    """Return how to read the plot."""
+    """Return a sentence that explains what the coefficients or ratios in the forest plot mean."""
     outcome = f"`{study.target}`" if study.event is None else f"`{study.target}` = `{study.event}`"
     mean = "mean" if study.event is None else "probability"
     meaning = {
@@ -83,18 +83,19 @@ def _build_row(term: Coefficient, is_ratio: bool, unit: str) -> ForestRow:
 
 
 def _name_step(step: float, unit: str, is_date: bool) -> str:
-    """Return the difference of a predictor that its coefficient stands for."""
+    """Return the label for the predictor's increment that a coefficient refers to, such as "per 1 kg"."""
     if step != 1:
         return f"per {step:,g} {'days' if is_date else unit or 'units'}"
     return _PER_DAY if is_date else f"per 1 {unit}" if unit else "per unit"
 
 
 def _estimate(term: Coefficient, is_ratio: bool) -> Estimate | None:
-    """Return a coefficient with its interval, or their exponentials; None if it has no value."""
+    """Return a coefficient with its interval, exponentiated if `is_ratio`; None if it has no value."""
     if term.estimate is None:
         return None
 
     def convert(value: float) -> float:
+        """Exponentiate a value if ratios are shown, with infinity in place of an overflow."""
         return value if not is_ratio else math.inf if value > _LARGEST_LOGARITHM else math.exp(value)
 
     lower, upper = (None if each is None else convert(each) for each in (term.lower, term.upper))

@@ -14,7 +14,7 @@ _COLUMNS = 5  # that fit on A4
 
 
 def build_tables(study: Study, cohort: Cohort) -> list[Table]:
-    """Return the tables of all rows and of each outcome, and those of the sites."""
+    """Build the cohort tables: overall and by outcome, and by site; each is split to fit the page."""
     of_sites = [i for i, column in enumerate(cohort.columns) if column.site is not None]
     others = [i for i in range(len(cohort.columns)) if i not in of_sites]
     caption = "Characteristics by outcome" if len(others) > 1 else "Characteristics"
@@ -40,6 +40,7 @@ def count_rows(cohort: Cohort) -> int | None:
 
 
 def _build(study: Study, cohort: Cohort, caption: str, chosen: Sequence[int]) -> Table:
+    """Build a cohort table from the columns with the indices `chosen`."""
     sizes = next((row for row in cohort.rows if row.kind == "rows"), None)
     heads = [
         (_name_column(study, cohort.columns[i]), "" if sizes is None else f"n = {_format_count(sizes.cells[i], False)}")

@@ -42,7 +42,7 @@ def draw_calibration(performance: Performance, design: str, is_probability: bool
     known = [value for each in values for value in each if value is not None]
     if is_probability:
         axis = build_linear_axis([0.0, min(max([0.01, *known]), 1.0)], percent=True)
-        titles = ("Predicted probability", "Observed share")
+        titles = ("Predicted probability", "Observed percentage")
     else:
         axis, titles = build_linear_axis(known), ("Mean prediction", "Mean outcome")
     drawing = Drawing(f"Calibration, {design}", f"{titles[1]} against {titles[0].lower()}.", 336, 308)
@@ -71,7 +71,7 @@ def draw_survival(study: Study) -> list[Drawing]:
 
 
 def build_survival_tables(study: Study) -> list[Table]:
-    """Return the estimates at the times at which the figures show the numbers at risk."""
+    """Build tables of the survival estimates at the times at which the figures show the numbers at risk."""
     curves = _choose_curves(study)
     if not curves:
         return []
@@ -82,7 +82,7 @@ def build_survival_tables(study: Study) -> list[Table]:
         cells = [format_estimate(found[time], format_percent) if time in found else (WITHHELD, "") for time in times]
         rows.append(Row((curve.label, ""), cells))
     heads = [(text, "") for text in times.values()]
-    return Table("Share without the event (95% CI), by time", study.time or "Time", heads, rows).split(5)
+    return Table("Percentage without the event (95% CI), by time", study.time or "Time", heads, rows).split(5)
 
 
 def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
@@ -96,13 +96,13 @@ def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
 
 
 def _choose_curves(study: Study) -> list[SurvivalCurve]:
-    """Return the curves to draw. Beside several groups, that of all rows has too few steps to be compared."""
+    """Return the survival curves to draw; with several groups, the overall curve has too few steps and is left out."""
     groups = [each for each in study.survival[1:] if each.times]
     return groups if len(groups) > 1 else [each for each in study.survival if each.times]
 
 
 def _choose_times(curves: Sequence[SurvivalCurve]) -> Axis:
-    """Return an axis whose ticks are times with many known numbers at risk, and far enough apart for these."""
+    """Return a time axis whose ticks are well-spaced times at which many curves have a known number at risk."""
     grid = sorted({time for curve in curves for time in curve.times})
     low = min(grid[0], 0.0)
     high = grid[-1] if grid[-1] > low else low + 1
@@ -116,9 +116,10 @@ def _choose_times(curves: Sequence[SurvivalCurve]) -> Axis:
 
 
 def _draw_curves(curves: Sequence[SurvivalCurve], axis: Axis, time: str, title: str) -> Drawing:
+    """Draw Kaplan-Meier curves in one figure, with the numbers at risk below."""
     chart = Chart(axis, _SHARES, 64, 12, 630, 272)
-    drawing = Drawing(title, "The share without the event over time, with the numbers at risk.", 660, 0)
-    chart.draw_axes(drawing, (textwrap.shorten(time, 80, placeholder="..."), "Share without the event"))
+    drawing = Drawing(title, "The percentage without the event over time, with the numbers at risk.", 660, 0)
+    chart.draw_axes(drawing, (textwrap.shorten(time, 80, placeholder="..."), "Percentage without the event"))
     y = chart.bottom + 58
     drawing.add_text(8, y, "Number at risk", bold=True)
     for curve, colour, dashes in zip(curves, COLOURS, _DASHES, strict=False):

@@ -48,8 +48,8 @@ class Drawing:
     """A figure. Coordinates are pixels from its upper left corner.
 
     Args:
-        title: Its name, also for its file.
-        description: What it shows, for readers who can't see it.
+        title: The figure's name, also used for its file.
+        description: A description of the figure, for readers who can't see it.
     """
 
     title: str
@@ -73,7 +73,7 @@ class Drawing:
         self.bands.append(Shape(f"{_path(points)}Z", fill=colour))
 
     def add_square(self, x: float, y: float, half: float = 3.5) -> None:
-        """Mark an estimate."""
+        """Draw a filled square centred at (x, y), which marks an estimate."""
         self.add_polygon([(x - half, y - half), (x + half, y - half), (x + half, y + half), (x - half, y + half)])
 
     def add_text(
@@ -90,7 +90,7 @@ class Drawing:
 
     @property
     def file_name(self) -> str:
-        """The name under which a browser saves it."""
+        """The file name under which a browser saves the figure."""
         return "-".join(re.findall(r"\w+", self.title.lower())) + ".svg"
 
     @property
@@ -163,7 +163,7 @@ class Chart:
     bottom: float
 
     def place(self, x: float, y: float) -> Point:
-        """Return the pixels of a pair of values."""
+        """Convert a point in data coordinates to pixels."""
         return (
             self.left + (self.right - self.left) * self.across.locate(x),
             self.bottom - (self.bottom - self.top) * self.up.locate(y),

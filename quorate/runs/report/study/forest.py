@@ -121,6 +121,7 @@ class Forest:
 
 
 def _draw_mark(drawing: Drawing, mark: Mark, left: float, y: float, is_total: bool) -> None:
+    """Draw an estimate and its interval in a forest plot, with arrows where the axis cuts the interval off."""
     lower, upper = left + _PLOT * mark.lower, left + _PLOT * mark.upper
     drawing.add_line([(lower, y), (upper, y)], BLUE, 1.5)
     for is_cut, x, direction in ((mark.is_cut_below, lower, -1), (mark.is_cut_above, upper, 1)):
@@ -136,7 +137,7 @@ def _draw_mark(drawing: Drawing, mark: Mark, left: float, y: float, is_total: bo
 
 
 def list_ends(rows: Sequence[ForestRow]) -> list[float]:
-    """Return the values and the ends of the intervals of all rows."""
+    """Return the point estimates and the interval bounds of all rows."""
     estimates = [row.estimate for row in rows if row.estimate is not None]
     return [value for each in estimates for value in (each.value, each.lower, each.upper) if value is not None]
 

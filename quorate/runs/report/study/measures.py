@@ -1,4 +1,4 @@
-"""The names, explanations and formats of measures and validation designs."""
+"""The names, explanations and formats of metrics and validation designs."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from quorate.statistics.results import Estimate, Performance, Study, Validation
 
 @dataclass(frozen=True)
 class Measure:
-    """How a measure is shown.
+    """How a metric is displayed.
 
     Args:
-        title: Its name inside a sentence.
+        title: The metric's name inside a sentence.
         form: "index" has three decimals, "ratio" at least two, "share" is a percentage,
             and "amount" has the outcome's unit.
         chance: The value of a model that knows nothing, which forest plots mark.
@@ -33,7 +33,7 @@ class Measure:
 
     @property
     def heading(self) -> str:
-        """Its name at the start of a line."""
+        """The metric's name with a capital first letter."""
         return self.title[:1].upper() + self.title[1:]
 
     def format(self, estimate: Estimate) -> tuple[str, str]:
@@ -48,7 +48,7 @@ class Measure:
 MEASURES = {
     "auc": Measure("AUC", "How often an event ranks above a non-event; 0.5 is chance", "index", 0.5),
     "concordance": Measure("concordance", "How often earlier events have higher risks; 0.5 is chance", "index", 0.5),
-    "r2": Measure("R\N{SUPERSCRIPT TWO}", "The share of the outcome's variance that is explained", "index", 0.0),
+    "r2": Measure("R\N{SUPERSCRIPT TWO}", "The fraction of the outcome's variance that is explained", "index", 0.0),
     "rmse": Measure("RMSE", "The root of the mean squared error, in the outcome's unit"),
     "mae": Measure("mean absolute error", "In the outcome's unit"),
     "brier": Measure("Brier score", "The mean squared error of the probabilities; lower is better", "index"),
@@ -59,7 +59,7 @@ MEASURES = {
     "specificity": Measure("specificity", "Rows without the event that are predicted not to have it", "share"),
     "accuracy": Measure("accuracy", "Rows whose class is predicted correctly", "share"),
 }  # fmt: skip
-"""In the order of the tables."""
+"""The known metrics, in the order of the tables."""
 MOST_SITES = 100
 """The largest number of sites that the report lists one by one."""
 _MAIN = ("auc", "concordance", "r2", "accuracy")
@@ -89,18 +89,18 @@ DESIGNS = {
 
 
 def find_measure(name: str) -> Measure:
-    """Return how to show a measure, also one that is not known here."""
+    """Return how to display a metric, with a default for unknown ones."""
     return MEASURES.get(name) or Measure(name.replace("_", " "))
 
 
 def list_measures(performances: Iterable[Performance]) -> list[str]:
-    """Return the names of all measures that occur, in the order of the tables."""
+    """Return the names of all metrics that occur, in the order of the tables."""
     found = dict.fromkeys(name for each in performances for name in each.measures)
     return [name for name in MEASURES if name in found] + [name for name in found if name not in MEASURES]
 
 
 def choose_main_measure(validation: Validation) -> str | None:
-    """Return the measure that the summary and the forest plot show; None if there is no measure."""
+    """Return the name of the metric that the summary and the forest plot show; None if there is no metric."""
     names = list_measures([validation.pooled, *validation.by_site.values()])
     return next((name for name in (*_MAIN, *names) if name in names), None)
 

@@ -16,7 +16,7 @@ _LARGEST = 1e9  # written without an exponent
 
 
 def format_number(value: float, decimals: int) -> str:
-    """Format a number with so many decimals; one that is huge, or needs very many, gets an exponent."""
+    """Format a number with `decimals` decimals; one that is huge, or needs very many, gets an exponent."""
     if math.isnan(value):
         return NOTHING
     if math.isinf(value):
@@ -29,14 +29,14 @@ def format_number(value: float, decimals: int) -> str:
 
 
 def count_decimals(value: float, digits: int) -> int:
-    """Return the number of decimals with which a value shows so many significant digits."""
+    """Return the number of decimals with which a value shows `digits` significant digits."""
     if not math.isfinite(value) or value == 0:
         return digits - 1
     return max(0, digits - 1 - math.floor(math.log10(abs(value))))
 
 
 def format_percent(share: float) -> str:
-    """Format a share as a percentage, which is 0 or 100 only if the share is."""
+    """Format a fraction as a percentage, which is shown as 0 or 100 only if it is exactly that."""
     if 0 < share < 0.0005:
         return "<0.1%"
     return ">99.9%" if 0.9995 <= share < 1 else f"{format_number(100 * share, 1)}%"

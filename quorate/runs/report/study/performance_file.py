@@ -1,4 +1,4 @@
-"""`performance.csv`: all measures of a study with all their digits, one in each row."""
+"""`performance.csv`: all metrics of a study at full precision, one per row."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COLUMNS = ("design", "site", "rows", "events", "measure", "estimate", "lower", "
 
 
 def write_performance(run: Path) -> None:
-    """Write the file into a run's folder, if its study has a validation."""
+    """Write `performance.csv` into a run folder, if its study has a validation."""
     study = load_study(run)
     if study is not None and study.validations:
         written(csv_text([COLUMNS, *_list_rows(study)]), run / FILE)

@@ -25,7 +25,7 @@ class StudySections(NamedTuple):
 
 
 def load_study(run: Path) -> Study | None:
-    """Return the results in a run's folder; None if it has none.
+    """Read the study in a run folder's `study.json`; None if there is none.
 
     Raises:
         DataError: If the file can't be read, or is damaged.

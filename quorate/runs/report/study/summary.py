@@ -37,7 +37,7 @@ def as_sentence(text: str) -> str:
 
 
 def list_warnings(study: Study, on_data: object = None) -> list[str]:
-    """Return what a reader must know before using the results.
+    """Return the warnings that a reader must know before using a study's results.
 
     Args:
         on_data: The entry `data_warnings` of `run.json`.
@@ -52,7 +52,7 @@ def list_warnings(study: Study, on_data: object = None) -> list[str]:
 
 
 def list_findings(study: Study) -> list[str]:
-    """Return the size of the study and its main results."""
+    """Return sentences on the size of the study and its main results."""
     rows = None if study.cohort is None else count_rows(study.cohort)
     sites = count_things(len(study.sites), "site")
     found = [f"{sites} took part" + ("." if rows is None else f", with {count_things(rows, 'row')}.")]
@@ -86,7 +86,7 @@ def _describe_fit(regression: Regression) -> str:
 
 
 def _describe_performance(study: Study, validation: Validation) -> str:
-    """Return the main measure of all sites together, and its range; "" if there is none."""
+    """Describe the main metric pooled over all sites, and its range by site; "" if there is none."""
     name = choose_main_measure(validation)
     if name is None or name not in validation.pooled.measures:
         return ""
@@ -105,6 +105,7 @@ def _describe_performance(study: Study, validation: Validation) -> str:
 
 
 def _describe_gains(validation: Validation) -> str:
+    """Describe at how many sites the federated model was better or worse than the site's own, or undecided."""
     counts = Counter[str](gain.verdict for gain in validation.gains.values())
     words = {"better": "it was better", "worse": "it was worse", "can't tell": "the data can't tell"}
     parts = [f"{text} at {count_things(counts[verdict], 'site')}" for verdict, text in words.items() if counts[verdict]]
@@ -126,7 +127,7 @@ def describe_methods(study: Study, record: RunRecord) -> list[str]:
         text += " Sums over sites were computed by secure aggregation."
     if study.cohort is not None:
         text += (
-            " Numbers are described by mean and standard deviation, and categories by count and percentage."
+            " Numeric variables are described by mean and standard deviation, and categories by count and percentage."
             + f" Counts from 1 to {study.cohort.min_cell - 1} are withheld." * (study.cohort.min_cell > 1)
         )
     if study.survival:

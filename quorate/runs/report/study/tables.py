@@ -38,11 +38,11 @@ class Table:
 
     @property
     def is_short(self) -> bool:
-        """Whether a printed page should not end inside it."""
+        """Whether the table is short enough to be kept on one printed page."""
         return sum(1 + any(small for _, small in row.cells) for row in self.rows) <= _SHORT
 
     def split(self, most: int) -> list[Table]:
-        """Return tables of similar width with at most so many columns besides the labels; [] without columns."""
+        """Split the table into tables of similar width with at most `most` data columns each; [] without columns."""
         number = math.ceil(len(self.heads) / most)
         parts = [slice(len(self.heads) * i // number, len(self.heads) * (i + 1) // number) for i in range(number)]
         return [

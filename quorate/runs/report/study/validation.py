@@ -31,12 +31,12 @@ _MEASURES = 4  # columns that fit on A4
 
 @dataclass(frozen=True)
 class ValidationSection:
-    """What the report shows of one design.
+    """The content of the report's section on one validation design.
 
     Args:
         figures: The curves with their captions.
-        forest: The main measure by site.
-        tables: The other measures by site.
+        forest: The forest plot of the main metric by site.
+        tables: The tables of the other metrics by site.
     """
 
     title: str
@@ -48,7 +48,7 @@ class ValidationSection:
 
 
 def build_overview(study: Study) -> list[Table]:
-    """Return the measures of all sites together, with a column for each design."""
+    """Build the tables of the metrics pooled over all sites, with a column for each validation design."""
     validations = sort_validations(study)
     pooled = [each.pooled for each in validations]
     rows = [
@@ -64,14 +64,14 @@ def build_overview(study: Study) -> list[Table]:
 
 
 def describe_thresholds(study: Study) -> list[str]:
-    """Return from which probability on a row is predicted to have the event."""
+    """Return a sentence on the probability threshold at which the event is predicted; [] if there is none."""
     found = sorted({each.threshold for each in study.validations if each.threshold is not None})
     shares = " or ".join(map(format_percent, found))
-    return [f"A row is predicted to have the event from a probability of {shares} on."] if found else []
+    return [f"A row is predicted to have the event at a probability of {shares} or more."] if found else []
 
 
 def build_section(study: Study, validation: Validation) -> ValidationSection:
-    """Return the curves of all sites together, and the measures of each site."""
+    """Build a validation's section: the curves pooled over all sites, and the metrics of each site."""
     title, pooled, figures = name_design(validation), validation.pooled, []
     if pooled.roc:
         figures.append((draw_roc(pooled, title), "ROC curve of all sites together. The dashed line is chance."))
@@ -82,7 +82,7 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
         figures.append((draw_calibration(pooled, title, "brier" in pooled.measures or bool(pooled.roc)), caption))
     named = [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
     if len(named) > MOST_SITES:
-        notes = [f"The measures of the {len(named):,} sites are in `performance.csv`."]
+        notes = [f"The metrics of the {len(named):,} sites are in `performance.csv`."]
         return ValidationSection(title, DESIGNS[validation.design][1], figures, None, [], notes)
     main, forest, tables = choose_main_measure(validation), None, []
     if named and main is not None:
@@ -90,7 +90,7 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
         others = [name for name in list_measures(validation.by_site.values()) if name != main]
         rows = [Row((site, ""), [_format(each, name) for name in others]) for site, each in named]
         heads = [(find_measure(name).heading, "") for name in others]
-        tables = Table("Other measures by site, with 95% confidence intervals", "Site", heads, rows).split(_MEASURES)
+        tables = Table("Other metrics by site, with 95% confidence intervals", "Site", heads, rows).split(_MEASURES)
     notes = group_notes([(site, each.note) for site, each in [(ALL_SITES, pooled), *named]])
     cells = [cell for row in (forest.rows if forest else ()) for cell in row.cells]
     if WITHHELD in cells + [cell[0] for table in tables for row in table.rows for cell in row.cells]:
@@ -99,6 +99,7 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
 
 
 def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance]], name: str) -> Forest:
+    """Build the forest plot of one metric by site, with the pooled value in the last row."""
     measure, has_events = (
         find_measure(name),
         any(each.events is not None for _, each in [*named, ("", validation.pooled)]),
@@ -138,4 +139,5 @@ def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]
 
 
 def _format(performance: Performance, name: str) -> Text:
+    """Return the texts of a metric's value and interval, or the mark for a withheld value."""
     return find_measure(name).format(performance.measures[name]) if name in performance.measures else (WITHHELD, "")

@@ -66,7 +66,7 @@ def test_the_coarse_curve_of_all_rows_is_not_drawn_beside_those_of_groups(tmp_pa
 
 def test_hundreds_of_sites_are_left_to_the_csv_file(tmp_path):
     text = text_of(report(tmp_path, make_study(sites=101).model_copy(update={"cohort": None})))
-    assert "The measures of the 101 sites are in performance.csv." in text
+    assert "The metrics of the 101 sites are in performance.csv." in text
     assert "x site 50" not in text
 
 
