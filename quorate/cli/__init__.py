@@ -7,7 +7,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """Import what stands here for convenience when it is first asked for."""
+    """Import `main` lazily, when it is first accessed."""
     if name == "main":
         from quorate.cli.commands import main
 

@@ -13,6 +13,7 @@ from quorate.runs.recipe.recipe import load
 
 
 def _locate(command: Command) -> str:
+    """Return a command's location as `module:attribute` below `quorate.cli`."""
     has_subcommands = hasattr(import_module(f"quorate.cli.{command.module}"), "app")
     return f"{command.module}:{'app' if has_subcommands else command.function}"
 

@@ -28,10 +28,13 @@ def advise(
             show_default=False,
         ),
     ] = None,
-    least: Annotated[str, typer.Option(help="What is to be least: time, money, energy, bytes, co2.")] = "time",
-    workers: Annotated[int | None, typer.Option(metavar="N", help="Instead of the recipe's number of workers.")] = None,
+    least: Annotated[str, typer.Option(help="The cost to minimise: time, money, energy, bytes, co2.")] = "time",
+    workers: Annotated[
+        int | None, typer.Option(metavar="N", help="Number of workers, instead of the recipe's.")
+    ] = None,
     all_machines: Annotated[
-        bool, typer.Option("--all-machines", help="Leave out no slow machine: its data can't be moved.")
+        bool,
+        typer.Option("--all-machines", help="Keep all machines, even slow ones, because their data can't be moved."),
     ] = False,
     out: Annotated[
         Path | None,
@@ -42,7 +45,9 @@ def advise(
     data: Data = None,
     seed: Seed = None,
     as_json: Json = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Repeat the simulations that are stored.")] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Repeat simulations even if their results are stored.")
+    ] = False,
 ) -> None:
     """Find the cheapest way to train on some machines: strategies are simulated until they reach a target."""
     from quorate.runs import run as runs
@@ -64,7 +69,7 @@ def advise(
                 fresh,
             )
     except KeyboardInterrupt:
-        err_console.print(f"stopped; the same command continues with what is in `{ADVICE}`", markup=False)
+        err_console.print(f"stopped; the same command continues from the results in `{ADVICE}`", markup=False)
         raise SystemExit(130) from None
     if not found.given:
         out_console.print(f"target: {found.goal}, which the recipe reaches as it is", markup=False)

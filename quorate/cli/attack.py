@@ -32,7 +32,8 @@ def attack(
         typer.Option("--partition", help='A partition of the data, e.g. "dirichlet 0.3"; may be repeated.'),
     ] = None,
     seeds: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Runs of each attack and defence, from --seed on.")
+        int,
+        typer.Option(metavar="N", min=1, help="Runs of each attack and defence, with seeds counting up from --seed."),
     ] = 3,
     metric: Annotated[
         str | None, typer.Option(help="Metric to judge by; default: accuracy, else the task's first one, else loss.")
@@ -98,7 +99,7 @@ def attack(
 
 
 def _describe_failures(outcomes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a sentence for each of the first reasons for which runs could not start, and one for the rest."""
+    """Return a sentence for each of the first three reasons why runs failed, and one for the remaining runs."""
     by_reason: dict[str, list[Mapping[str, Any]]] = {}
     for each in outcomes:
         if "failed" in each:

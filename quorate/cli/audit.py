@@ -27,7 +27,7 @@ def audit(
     data: Data = None,
     seed: Seed = None,
     as_json: Json = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Repeat the attacks whose findings are stored.")] = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Repeat attacks even if their findings are stored.")] = False,
 ) -> None:
     """Attack a recipe's own run, to see what it reveals about the training data, and what to change."""
     from quorate.studies.privacy_audit import comparison

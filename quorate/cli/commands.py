@@ -1,6 +1,6 @@
 """The command `quorate`: it imports the command that was typed, and turns errors into messages.
 
-What a run is stands in its recipe; options say where it runs. Exit status 0: done; 1: a mistake that the message
+The recipe says what a run computes; options say where it runs. Exit status 0: done; 1: a mistake that the message
 explains; 2: wrong usage of the command; 130: interrupted.
 """
 
@@ -58,7 +58,7 @@ def overview() -> str:
 
 
 def application(*names: str, completion: bool = False) -> typer.Typer:
-    """Return the command line with some commands, or with all.
+    """Build the typer application with the named commands, or with all commands.
 
     Args:
         completion: whether it has typer's options for shell completion, and answers a shell's requests.
@@ -80,7 +80,7 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
 
 
 def __getattr__(name: str) -> Any:
-    """Make `app`, the command line with all commands, when it is asked for."""
+    """Build `app`, the typer application with all commands, when it is accessed."""
     if name == "app":
         return application()
     raise AttributeError(f"module `{__name__}` has no attribute `{name}`")
@@ -104,7 +104,7 @@ def main() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Python flushes it at its end
         if error.errno == errno.ENOSPC:
             sys.exit(f"error: the output can't be written: {error.strerror}")
-        sys.exit(141)  # who reads, such as `head`, has enough; this is a shell's status for that
+        sys.exit(141)  # the reader, such as `head`, has closed the pipe; this is the shell's status for SIGPIPE
 
 
 def _with_home(word: str) -> str:
@@ -131,6 +131,7 @@ def _complete(words: list[str]) -> None:
 
 
 def _main(words: list[str]) -> None:
+    """Handle completion, --help and --version, or run the named command; then exit with its status."""
     if os.environ.get(_COMPLETE) or words[:1] in (["--install-completion"], ["--show-completion"]):
         _complete(words)
     if not words or words[0] in ("--help", "-h"):
@@ -172,7 +173,7 @@ def _has_no_run(name: str, further: list[str]) -> bool:
 
 
 def _interrupt(*_: object) -> None:
-    """End a command on a signal as on Ctrl-C."""
+    """Raise KeyboardInterrupt; a signal handler that ends a command as Ctrl-C does."""
     raise KeyboardInterrupt
 
 
@@ -180,13 +181,14 @@ _with_place = warnings.formatwarning
 
 
 def _formatted(message: Warning | str, category: type[Warning], *place: Any, **more: Any) -> str:
-    """Return the text of a warning, with its place in the source only if that tells the user something."""
+    """Format a warning; Quorate's own warnings are shown without their source location."""
     if category is QuorateWarning:
         return f"warning: {escape_paragraph(str(message))}\n"
     return escape_controls(_with_place(message, category, *place, **more))
 
 
 def _run(name: str) -> int:
+    """Run one command, print its errors as messages, and return the exit status."""
     import typer
 
     from quorate.cli.options import err_console

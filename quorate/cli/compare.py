@@ -40,7 +40,7 @@ Target = Annotated[
 Metric = Annotated[
     str | None,
     typer.Option(
-        help="Measure to compare, with --seeds; with --target: steps, bytes or clock_seconds.", show_default=False
+        help="Metric to compare, with --seeds; with --target: steps, bytes or clock_seconds.", show_default=False
     ),
 ]
 Mode = Annotated[
@@ -49,7 +49,7 @@ Mode = Annotated[
         metavar="min|max", help="Whether lower or higher values of the metric are better.", show_default=False
     ),
 ]
-Fresh = Annotated[bool, typer.Option("--fresh", help="Repeat the runs that are stored in runs/trials.")]
+Fresh = Annotated[bool, typer.Option("--fresh", help="Repeat runs even if they are stored in runs/trials.")]
 TableFile = Annotated[
     Path | None, typer.Option(help="Write the results to this file, too: .tex, .md or .csv.", show_default=False)
 ]
@@ -173,7 +173,7 @@ def _experiment(
     processes: int | None,
     fresh: bool,
 ) -> Iterator[Options]:
-    """Yield the options of an experiment, which draws its progress, and can be interrupted."""
+    """Yield the `Options` of an experiment, with a progress bar; on Ctrl-C, say how to continue and exit."""
     from quorate.studies.experiments import workers as pool
 
     pool.prepare("quorate.studies.experiments.trials")  # meanwhile, this process imports torch, too
@@ -184,13 +184,13 @@ def _experiment(
         with _progress() as progress:
             yield Options(seeds or 5, seed or 0, workers, cluster, data, processes, progress, fresh)
     except KeyboardInterrupt:
-        err_console.print(f"stopped; the same command continues with what is in `{TRIALS}`", markup=False)
+        err_console.print(f"stopped; the same command continues from the runs in `{TRIALS}`", markup=False)
         raise SystemExit(INTERRUPTED) from None
 
 
 @contextmanager
 def _progress() -> Iterator[Callable[[int, int], None]]:
-    """Yield what draws a progress bar of runs, and says their number before the first."""
+    """Yield a callback (done, total) that draws a progress bar of runs, and first prints their number."""
     with progress_bar(_PARTS, label="runs") as bar:
         announced = set[int]()
 
@@ -205,6 +205,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
 
 
 def _show(found: Experiment, title: str, out: Path, table: Path | None, as_json: bool) -> None:
+    """Print an experiment's conclusions and table, and write its report and, if requested, its table file and JSON."""
     from quorate.studies.experiments import conclusions, page, tables
 
     out_console.print(*conclusions.summarize(found), sep="\n", markup=False)
@@ -230,7 +231,7 @@ def _side_by_side(
     as_json: bool,
     fresh: bool,
 ) -> None:
-    """Compare single runs."""
+    """Simulate each recipe once, or read its run folder, and print and write the comparison of these runs."""
     from quorate.runs import run as runs
     from quorate.runs import run_folder
     from quorate.runs.report import energy, machine_costs, table_file

@@ -42,6 +42,7 @@ def complete_setting(context: typer.Context) -> list[str]:
 
 
 def _list_keys(tables: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the dotted key of every setting in nested recipe tables."""
     for name, value in tables.items():
         if isinstance(value, list) and value and all(isinstance(each, Mapping) for each in value):
             value = {str(number): table for number, table in enumerate(value)}

@@ -32,8 +32,8 @@ def data(
     write: Annotated[
         bool, typer.Option("--write", help="Write `site.toml` beside the file, to correct how columns are read.")
     ] = False,
-    sheet: Annotated[str, typer.Option(help="Of a workbook; default: the largest.", show_default=False)] = "",
-    encoding: Annotated[str, typer.Option(help="Of a file of text; default: it is found.", show_default=False)] = "",
+    sheet: Annotated[str, typer.Option(help="Sheet of a workbook; default: the largest.", show_default=False)] = "",
+    encoding: Annotated[str, typer.Option(help="Encoding of a text file; default: detected.", show_default=False)] = "",
     as_json: Json = False,
     model: Annotated[
         str,
@@ -78,7 +78,9 @@ def data(
 
 
 def _show_tokens(file: Path, found: Preview, as_json: bool) -> None:
-    """Print counts, notes and examples. Each line of a text has a margin, so that none can pass for the command's."""
+    """Print token counts, notes and examples; example lines get a margin, so they can't pass for the command's
+    output.
+    """
     print(escape_line(f"{file}: {found.documents:,} documents, {found.tokens:,} tokens, {found.learnt:,} are learnt"))
     for note in found.notes:
         print(escape_line(note))
@@ -95,6 +97,7 @@ def _show_tokens(file: Path, found: Preview, as_json: bool) -> None:
 
 
 def _show_table(file: Path, write: bool, sheet: str, encoding: str, as_json: bool) -> None:
+    """Print how each column of a table is read, and write `site.toml` if requested."""
     import tomli_w
 
     from quorate.tasks.columns.description import described, site_file

@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 Group = Literal["Try and run", "Plan", "Use the model", "Train with others", "Check privacy and security"]
 GROUPS: tuple[Group, ...] = get_args(Group)
-"""What a person wants, in the order of `quorate --help`: what is needed first, and most often, comes first."""
+"""The command groups in the order of `quorate --help`: those that are needed first and most often come first."""
 
 Function = TypeVar("Function")
 
@@ -22,16 +22,16 @@ class Command:
     """A command of `quorate`, as the decorator of its function, or of the callback if its module has an `app`.
 
     Args:
-        group: in `quorate --help`; None: other commands start it, and the help leaves it out.
-        place: in the group.
-        line: what the help says, in at most 66 characters.
-        name: what is typed, if not the function's name.
-        resumable: after Ctrl-C, `quorate resume` continues its run.
-        quiet: it ends with the process that started it, or says itself how to continue after Ctrl-C.
+        group: the command's group in `quorate --help`; None: only other commands start it, and the help leaves it out.
+        place: the command's position within its group.
+        line: the one-line help text, at most 66 characters.
+        name: the name that is typed, if it is not the function's name.
+        resumable: whether `quorate resume` continues its run after Ctrl-C.
+        quiet: whether it ends with the process that started it, or prints its own hint on how to continue after Ctrl-C.
     """
 
     module = function = ""
-    """Where it is, below `quorate.cli`."""
+    """The command's module below `quorate.cli`, and the name of its function."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ def declared() -> dict[str, Command]:
 
 
 def _evaluated(arguments: str) -> Command:
-    """Return a command from the source of its arguments, which are literals."""
+    """Build a `Command` from the source text of its decorator's arguments, which must be literals."""
     call = ast.parse(f"Command{arguments}", mode="eval").body
     assert isinstance(call, ast.Call)
     named: dict[str, Any] = {str(each.arg): ast.literal_eval(each.value) for each in call.keywords}

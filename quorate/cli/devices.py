@@ -1,4 +1,4 @@
-"""The options `--device` and `--threads`, by which a command is told where it computes."""
+"""The options `--device` and `--threads`, which select where a command computes."""
 
 from __future__ import annotations
 

@@ -31,8 +31,12 @@ def diagnose(
     from quorate.runs.diagnosis.stored import diagnose_folder
 
     def confirm(cost: str) -> bool:
+        """Show the cost of the experiments and ask for confirmation; raise RunError unless it is given."""
         if not yes and not sys.stdin.isatty():
-            raise RunError(f"nobody has confirmed the experiments. {cost}", f"quorate diagnose {typed(run)} --yes")
+            raise RunError(
+                f"the experiments need confirmation, but there is no terminal to ask in. {cost}",
+                f"quorate diagnose {typed(run)} --yes",
+            )
         err_console.print(cost, markup=False)
         try:
             if yes or typer.confirm("Run them?", err=True):

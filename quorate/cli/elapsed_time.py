@@ -1,4 +1,4 @@
-"""The time that the user has waited for the command that runs: also while it loaded packages and data."""
+"""The wall time of the current command, including the loading of packages and data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _began: ContextVar[float | None] = ContextVar("began", default=None)
 
 @contextmanager
 def measured() -> Iterator[None]:
-    """Let a command begin now, and end with the context."""
+    """Start the command's timer for the duration of the context; see `elapsed_seconds`."""
     token = _began.set(time.perf_counter())
     try:
         yield

@@ -56,7 +56,7 @@ def join(
 
 
 def _end(status: int) -> None:
-    """End this process at once: a normal exit would wait for threads that wait for a peer, or make them abort."""
+    """Exit this process at once: a normal exit would wait for threads that are blocked on a peer, or abort them."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)

@@ -1,4 +1,4 @@
-"""The commands `quorate federation ...` that run a server and clients, and query and stop a server."""
+"""The `quorate federation ...` commands that run a server or a client, and that query or stop a server."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True)
 _CLIENTS, _TRAIN, _PREDICT = "Invite clients", "Train", "Predict privately"  # groups of commands
-_QUEUE, _ATTEND, _AUDIT = "Run many trainings", "Stay connected as a client", "Audit masked updates"
+_QUEUE, _ATTEND, _AUDIT = "Queue training runs", "Stay connected as a client", "Audit masked updates"
 
 
 @Command("Train with others", 1, "train with organisations whose data stays where it is", resumable=True)
 @app.callback()
 def federation() -> None:
-    """Federated learning over a network: data stays with the clients, and only clients open connections."""
+    """Federated learning over a network. Data stays with the clients, and only clients open connections."""
 
 
 for _command in (init, request, invite, show, renew, revoke):
@@ -91,14 +91,17 @@ def serve(
     ],
     out: Annotated[
         Path | None,
-        typer.Option(help="Folder for the run; a run that it holds is resumed. Default: a new folder in runs/."),
+        typer.Option(
+            help="Run folder; if it already contains a run, that run is resumed. Default: a new folder in runs/."
+        ),
     ] = None,
     address: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Where to listen for clients. Default: on all networks.")
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Address to listen on for clients. Default: all network interfaces."),
     ] = None,
     control: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Where to listen for operators. Default: on this machine only."),
+        typer.Option(metavar="HOST:PORT", help="Address to listen on for operators. Default: this machine only."),
     ] = None,
     data: Annotated[
         Path | None,
@@ -111,9 +114,9 @@ def serve(
     allow_host: AllowHost = None,
     track: Track = None,
 ) -> None:
-    """Run a federation's server: it trains with its clients by the recipe, and relays what they send to each other.
+    """Run a federation's server, which trains with its clients according to the recipe and relays their messages.
 
-    With a folder in place of the recipe, it runs all trainings whose recipes are put there, one after another.
+    Given a queue folder instead of a recipe, the server runs all recipes that are put there, one after another.
     """
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
@@ -127,7 +130,9 @@ def serve(
         from quorate.sites.queue.serve import serve as serve_queue
 
         if out is not None or seed is not None or as_json:
-            raise RecipeError("--out, --seed and --json are for a single training", "leave them out")
+            raise RecipeError(
+                "--out, --seed and --json are for a single training run, not for a queue", "leave them out"
+            )
         try:
             own = ServerIdentity.load(identity)
             with ExitStack() as served:
@@ -137,10 +142,13 @@ def serve(
                     served.enter_context(_metrics(metrics, recipe, hosts))
                 serve_queue(recipe, own, data, Ports(address, control), _log)
         except KeyboardInterrupt:
-            _log("the same command continues the queue")
+            _log("run the same command again to continue the queue")
             raise
     if page is not None or metrics is not None:
-        raise RecipeError("--page and --metrics show a queue, and this is a single training", "name a queue's folder")
+        raise RecipeError(
+            "--page and --metrics are for a queue, but this is a single training run",
+            "give a queue folder instead of a recipe",
+        )
     chosen = runs.load_recipe(recipe, seed, None)
     own, where = ServerIdentity.load(identity), out or run_folder.fresh(chosen.name)
     with stoppable(), workloads.progress(chosen, shown(), _log) as progress:
@@ -149,6 +157,7 @@ def serve(
 
 
 def _metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
+    """Return a context manager that serves the queue's Prometheus metrics at `address`."""
     require("metrics", "prometheus_client")
     from quorate.sites import monitoring
     from quorate.sites.queue.entries import Queue
@@ -157,6 +166,7 @@ def _metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContext
 
 
 def _page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
+    """Return a context manager that serves the operator's live web page at `address`."""
     from quorate.sites.pages import operator_page, server
     from quorate.sites.queue.entries import Queue
 
@@ -174,19 +184,25 @@ def join(
         str | None,
         typer.Option(
             metavar="I/N",
-            help="For trials: train on part I of N of the data, by the recipe's partition. Default: on all data.",
+            help=(
+                "For testing: split the data into N parts with the recipe's partition, and train on part I. Default:"
+                " all data."
+            ),
         ),
     ] = None,
     home: Annotated[
         Path | None,
         typer.Option(
-            help="Folder for this client's state between rounds. Default: one beside the bundle.", show_default=False
+            help="Folder for this client's state between rounds. Default: a folder next to the bundle.",
+            show_default=False,
         ),
     ] = None,
     give_up: Annotated[
         float | None,
         typer.Option(
-            metavar="SECONDS", min=0, help="Exit after so long without contact with the server. Default: never."
+            metavar="SECONDS",
+            min=0,
+            help="Exit after this many seconds without contact with the server. Default: never.",
         ),
     ] = None,
     proxy: Proxy = None,
@@ -235,6 +251,7 @@ def status(
     identity, address = _operator(run, control, operator)
 
     def query() -> Status:
+        """Return the recorded status if the run has ended, or else ask the server."""
         recorded = None if run is None else ended.status(run)
         return control_plane.status(identity, address) if recorded is None else recorded
 
@@ -264,14 +281,14 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
 
 
 def _operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:
-    """Return the operator's identity, and the control port's address; None: those in the operator's bundle."""
+    """Return the operator's identity and the control address, which is None to use the addresses in the bundle."""
     from quorate.network.addresses import format_address, parse_address
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.runs.federation.operators import control_address
 
     if (run is None) == (operator is None):
         raise RecipeError(
-            "name the run's folder or, on another machine, the operator's bundle",
+            "give either the run folder or, on another machine, the operator's bundle",
             "quorate federation status --operator operator.json --control HOST:PORT",
         )
     if run is not None:
@@ -297,7 +314,7 @@ app.command(rich_help_panel=_PREDICT)(predict)
 
 @app.command(hidden=True)
 def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.Option("--show")] = False) -> None:
-    """Run a client or the server of a run on this machine; started by `quorate run --workers`."""
+    """Run one client or the server of a local federated run; started by `quorate run --workers`."""
     from quorate.engines.processes.launcher import die_with_parent, report
     from quorate.runs import run_folder, workloads
     from quorate.runs.federation import local
@@ -316,7 +333,7 @@ def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.
 
 @contextmanager
 def stoppable() -> Iterator[None]:
-    """End without an error if an operator has stopped the server."""
+    """Catch an operator's stop of the server, and print how to continue the run instead of failing."""
     from quorate.engines.grpc.server import Stopped
 
     try:

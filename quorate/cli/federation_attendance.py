@@ -34,11 +34,13 @@ def attend(
     ],
     rules: Annotated[
         Path,
-        typer.Option(help="File with this site's rules; what it does not allow does not start.", show_default=False),
+        typer.Option(
+            help="File with this site's rules. The site only joins training runs that they allow.", show_default=False
+        ),
     ],
     home: Annotated[
         Path | None,
-        typer.Option(help="Folder for this client's state. Default: one beside the bundle.", show_default=False),
+        typer.Option(help="Folder for this client's state. Default: a folder next to the bundle.", show_default=False),
     ] = None,
     code: Annotated[
         Path | None,
@@ -51,7 +53,7 @@ def attend(
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
 ) -> None:
-    """Stay connected, and take part in each training that this site's rules allow; its data stay on this machine."""
+    """Stay connected, and join every training run that this site's rules allow. The data stays on this machine."""
     require_installed()
     from quorate.network.proxy import use_proxy
     from quorate.network.signals import run_until_signal
@@ -69,13 +71,14 @@ def attend(
                 served.enter_context(_metrics(metrics, attendant, bundle, hosts))
             run_until_signal(attendant.run())
     except KeyboardInterrupt:
-        _log("disconnected; the same command continues")
+        _log("disconnected; the same command reconnects")
         raise typer.Exit(INTERRUPTED) from None
 
 
 def _page(
     address: str, attendant: Attendant, rules: Path, bundle: Path, hosts: Sequence[str]
 ) -> AbstractContextManager[str]:
+    """Return a context manager that serves the site's live web page at `address`."""
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.sites.pages import server, site_page
 
@@ -84,6 +87,7 @@ def _page(
 
 
 def _metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
+    """Return a context manager that serves the site's Prometheus metrics at `address`."""
     require("metrics", "prometheus_client")
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.sites import monitoring
@@ -98,12 +102,14 @@ def _log(text: str) -> None:
 
 def approve(
     home: Home,
-    training: Annotated[str, typer.Argument(help="Its name.", show_default=False)],
-    refuse: Annotated[bool, typer.Option("--refuse", help="Don't take part.")] = False,
-    why: Annotated[str, typer.Option(help="The reason, which the federation's operator reads.")] = "",
-    by: Annotated[str, typer.Option(help="Who decides, for the reports. Default: the user's name.")] = "",
+    training: Annotated[str, typer.Argument(help="Name of the training run.", show_default=False)],
+    refuse: Annotated[bool, typer.Option("--refuse", help="Refuse to take part.")] = False,
+    why: Annotated[str, typer.Option(help="Reason for the decision; shown to the federation's operator.")] = "",
+    by: Annotated[
+        str, typer.Option(help="Name of the person who decides, for the reports. Default: the current user.")
+    ] = "",
 ) -> None:
-    """Decide whether this site takes part in a training that waits for a person."""
+    """Approve or refuse this site's participation in a training run that is waiting for manual approval."""
     from quorate.sites.site.site import Site
 
     decided = Site(home).decide(training, refuse, why, by)
@@ -112,11 +118,11 @@ def approve(
 
 def log(
     home: Home,
-    last: Annotated[int, typer.Option(help="Number of lines; 0: all.", min=0)] = 50,
-    problems: Annotated[bool, typer.Option("--problems", help="Only what needs attention.")] = False,
+    last: Annotated[int, typer.Option(help="Number of most recent lines to show; 0 shows all.", min=0)] = 50,
+    problems: Annotated[bool, typer.Option("--problems", help="Show only events that need attention.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show what has happened at this site."""
+    """Show this site's event log."""
     from quorate.sites.site.site import Site
 
     site = Site(home)
@@ -135,19 +141,29 @@ def log(
 
 def report(
     home: Home,
-    training: Annotated[str, typer.Option(help="The name of one training. Default: the register of a year.")] = "",
-    year: Annotated[int | None, typer.Option(help="Default: this year.", show_default=False)] = None,
+    training: Annotated[
+        str, typer.Option(help="Name of the training run to report on. Default: a register of all runs of a year.")
+    ] = "",
+    year: Annotated[
+        int | None, typer.Option(help="Year that the register covers. Default: this year.", show_default=False)
+    ] = None,
     withdrawn: Annotated[
-        str, typer.Option(metavar="DAY", help="What to do after a consent was withdrawn, such as 2026-05-01.")
+        str,
+        typer.Option(
+            metavar="DAY", help="Report what to do about a consent that was withdrawn on this day, such as 2026-05-01."
+        ),
     ] = "",
     person: Annotated[
-        str, typer.Option(metavar="TEXT", help="With --withdrawn: whose, as it stands in the site's table.")
+        str,
+        typer.Option(
+            metavar="TEXT", help="With --withdrawn: the person who withdrew consent, as written in the site's table."
+        ),
     ] = "",
     out: Annotated[
-        Path | None, typer.Option(help="The HTML file. Default: one in the current folder.", show_default=False)
+        Path | None, typer.Option(help="HTML file to write. Default: a file in the current folder.", show_default=False)
     ] = None,
 ) -> None:
-    """Write a page for the data protection officer: on a training, a year, or a withdrawn consent."""
+    """Write an HTML report for the data protection officer on a training run, a year, or a withdrawn consent."""
     from quorate.sites.officer import report as reports
     from quorate.sites.officer import withdrawal
 

@@ -11,20 +11,21 @@ from quorate.cli.federation_identity import require_installed, write_output
 from quorate.cli.options import INTERRUPTED, Proxy, RecipeFile, Seed, err_console
 from quorate.core.log import dated
 
-Bundle = Annotated[
-    Path, typer.Argument(help="The bundle that `quorate federation invite` has created.", show_default=False)
-]
+Bundle = Annotated[Path, typer.Argument(help="The bundle created by `quorate federation invite`.", show_default=False)]
 Home = Annotated[
-    Path | None, typer.Option(help="Folder of the private key. Default: one beside the bundle.", show_default=False)
+    Path | None,
+    typer.Option(help="Folder that holds the private key. Default: a folder next to the bundle.", show_default=False),
 ]
 
 
 def key(
     bundle: Bundle,
-    auditor: Annotated[bool, typer.Option("--auditor", help="Print the key of an auditor, not of a client.")] = False,
+    auditor: Annotated[
+        bool, typer.Option("--auditor", help="Print the auditor's key instead of the client's.")
+    ] = False,
     home: Home = None,
 ) -> None:
-    """Print the public key of a client, for its auditor, or that of an auditor, for `auditors` in the recipe."""
+    """Print a client's public key (for its auditor), or an auditor's public key (for `auditors` in the recipe)."""
     require_installed()
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.privacy.secure_aggregation._vaults import identity
@@ -52,13 +53,15 @@ def audit(
     give_up: Annotated[
         float | None,
         typer.Option(
-            metavar="SECONDS", min=0, help="Exit after so long without contact with the server. Default: never."
+            metavar="SECONDS",
+            min=0,
+            help="Exit after this many seconds without contact with the server. Default: never.",
         ),
     ] = None,
     proxy: Proxy = None,
     seed: Seed = None,
 ) -> None:
-    """Run an auditor: it recomputes masked updates from copies of the clients' data, and tells the server yes or no."""
+    """Run an auditor, which recomputes masked updates from copies of the clients' data and reports if they match."""
     require_installed()
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.network.proxy import use_proxy
@@ -81,6 +84,7 @@ def audit(
 
 
 def _choose_home(bundle: Path, home: Path | None) -> Path:
+    """Return `home`, or by default the folder `NAME-home` next to the bundle."""
     return home or bundle.with_name(f"{bundle.stem}-home")
 
 

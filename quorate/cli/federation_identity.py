@@ -25,7 +25,7 @@ Hosts = Annotated[
     typer.Option(
         "--host",
         metavar="HOST[:PORT]",
-        help="Where clients reach the server; can be repeated. Default: on this machine only.",
+        help="Address at which clients reach the server; can be repeated. Default: this machine only.",
         show_default=False,
     ),
 ]
@@ -34,7 +34,7 @@ Hosts = Annotated[
 RECIPE = """\
 # A federation of five clients. The server can read sums of their updates only.
 #
-# Server and clients need the same recipe. Replace [task] by your own: name = "table", file = "patients.*" and
+# Server and clients need the same recipe. Replace [task] with your own: name = "table", file = "patients.*" and
 # target = "sick" train on a table of each client; name = "task.py:make_task" on anything else.
 
 workers = 5             # clients; each has the number of its invitation
@@ -46,7 +46,7 @@ name = "digits"
 name = "federated"
 rounds = 20
 cohort = 5              # clients in a round
-quorum = 3              # a round goes on without clients that are missing, with at least so many
+quorum = 3              # a round continues without missing clients if at least this many remain
 epochs = 1
 batch = 20
 
@@ -57,7 +57,7 @@ lr = 0.1
 [privacy]
 secure_aggregation = true
 """
-"""The recipe of a new federation."""
+"""The starter recipe that `quorate federation init` writes."""
 
 
 def require_installed() -> None:
@@ -89,17 +89,20 @@ def init(
         write_output("only from this machine: give --host NAME for clients on other machines")
     recipe = folder / "recipe.toml"
     write_atomically(recipe, RECIPE.encode())
-    write_output(f"a recipe to begin with: {recipe}; server and clients need a copy each")
+    write_output(f"a starter recipe: {recipe}; the server and each client need a copy")
     write_output(f"next: quorate federation invite {typed(folder)} NAME")
 
 
 def request(
     name: Named,
     out: Annotated[
-        Path | None, typer.Option(help="The client's bundle. Default: NAME.json, in this folder.", show_default=False)
+        Path | None,
+        typer.Option(
+            help="File for the client's bundle. Default: NAME.json in the current folder.", show_default=False
+        ),
     ] = None,
 ) -> None:
-    """Make a client's key on its own machine, and request a certificate; the key never leaves the machine.
+    """Create a client's private key on its own machine, and a certificate request. The key never leaves the machine.
 
     If the bundle exists, the request renews its certificate.
     """
@@ -121,7 +124,9 @@ def invite(
     name: Named,
     out: Annotated[
         Path | None,
-        typer.Option(help="File for the bundle. Default: in the folder's `invitations`.", show_default=False),
+        typer.Option(
+            help="File for the bundle. Default: a file in `invitations` in the federation's folder.", show_default=False
+        ),
     ] = None,
     renew: Annotated[
         bool, typer.Option("--renew", help="Replace the certificate of an invited client; the old one becomes invalid.")
@@ -130,13 +135,16 @@ def invite(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Answer a client's request, made by `quorate federation request`: its key stays with it.",
+            help=(
+                "Answer a client's request from `quorate federation request`, so that its private key stays on its"
+                " machine."
+            ),
             show_default=False,
         ),
     ] = None,
     days: Days = 730.0,
 ) -> None:
-    """Invite a client: create its bundle, one file with all that it needs to connect."""
+    """Invite a client by creating its bundle: one file with everything that the client needs to connect."""
     require_installed()
     from quorate.network.identity import provisioning
 
@@ -156,14 +164,14 @@ def invite(
     if asked is None:
         bundle = invitation.bundle.name
         write_output(f"on the client: quorate federation join {bundle} RECIPE --data FOLDER")
-        write_output(f"or, for many trainings: quorate federation attend {bundle} --data FOLDER --rules FILE")
+        write_output(f"or, for many training runs: quorate federation attend {bundle} --data FOLDER --rules FILE")
 
 
 def _compared(path: Path, name: str) -> bytes:
-    """Return a client's request when the operator has compared its fingerprint.
+    """Ask the operator to confirm the fingerprint of a client's certificate request, and return the request.
 
     Raises:
-        RecipeError: if it is another one.
+        RecipeError: if the operator does not confirm the fingerprint.
     """
     from quorate.network.identity import bundles, x509
 
@@ -171,13 +179,13 @@ def _compared(path: Path, name: str) -> bytes:
     write_output(f"fingerprint of the request in {path}:")
     write_output(_grouped(x509.key_fingerprint(request)))
     try:
-        same = typer.confirm(f"Does `{name}` read out the same by telephone?")
+        same = typer.confirm(f"Does `{name}` read out the same fingerprint by telephone?")
     except typer.Abort:  # there is nobody to ask
         same = False
     if not same:
         raise RecipeError(
             "nothing was signed, since nobody has confirmed the fingerprint",
-            "if it differs, the request was changed on its way: ask for it again, over another channel",
+            "if it differs, the request was changed in transit: ask for it again, over another channel",
         )
     return request
 
@@ -196,18 +204,18 @@ def show(bundle: Annotated[Path, typer.Argument(help="A client's bundle.", show_
 
 
 def revoke(folder: Folder, name: Named) -> None:
-    """Exclude a client for good; a running server disconnects it at once."""
+    """Revoke a client permanently. A running server disconnects it immediately."""
     require_installed()
     from quorate.network.identity import provisioning
     from quorate.network.identity.client_registry import FILE
 
     number = provisioning.revoke(folder, name)
     write_output(f"client `{name}` ({number}) is revoked; its name and number can't be assigned again")
-    write_output(f"the server goes by its own copy of {folder / FILE}: if that is elsewhere, copy this file there")
+    write_output(f"the server uses its own copy of {folder / FILE}: if it runs elsewhere, copy this file there")
 
 
 def renew(folder: Folder, host: Hosts = None, days: Days = 730.0) -> None:
-    """Issue new certificates for the server, and a new operator's bundle; clients keep theirs."""
+    """Issue new server certificates and a new operator bundle. Clients keep their certificates."""
     require_installed()
     from quorate.network.identity import provisioning
 
@@ -222,7 +230,8 @@ def list_clients(
     runs: Annotated[
         Path | None,
         typer.Option(
-            help="Folder of runs, such as `runs`: name those in which each client took part.", show_default=False
+            help="Folder of runs, such as `runs`: also list the runs in which each client took part.",
+            show_default=False,
         ),
     ] = None,
     as_json: Json = False,
@@ -250,7 +259,7 @@ def list_clients(
     out_console.print(table if registry.clients else f"no clients yet: quorate federation invite {typed(folder)} NAME")
     if runs is not None:
         write_output(
-            f"\nruns in {runs} with this federation:" if took_part else f"\nno run in {runs} is of this federation"
+            f"\nruns in {runs} with this federation:" if took_part else f"\nno run in {runs} belongs to this federation"
         )
     for each in took_part:
         names = {str(number): f"`{client.name}`" for number, client in enumerate(registry.clients)}
@@ -259,6 +268,7 @@ def list_clients(
 
 
 def _grouped(fingerprint: str) -> str:
+    """Split a fingerprint into groups of eight characters."""
     return " ".join(fingerprint[start : start + 8] for start in range(0, len(fingerprint), 8))
 
 

@@ -32,7 +32,8 @@ _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 def relay(
     folder: Folder,
     address: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Where to listen for clients. Default: on all networks.")
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Address to listen on for clients. Default: all network interfaces."),
     ] = None,
     protocol: Annotated[
         PredictionProtocol | None,
@@ -42,7 +43,7 @@ def relay(
         ),
     ] = None,
 ) -> None:
-    """Relay the messages of a private prediction between the federation's clients; it can't read them."""
+    """Relay the messages of a private prediction between the federation's clients. The relay can't read them."""
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.serving.private import federation as private_prediction
@@ -56,24 +57,30 @@ def predict(
     bundle: Annotated[
         Path,
         typer.Argument(
-            help="A client's bundle. Client 0 has the inputs. The owner is client 1 (two-party) or 3 (three-party)."
+            help=(
+                "A client's bundle. Client 0 has the inputs. The model's owner is client 1 (two-party) or 3"
+                " (three-party)."
+            )
         ),
     ],
     inputs: Annotated[
         Path | None,
         typer.Option(
-            help="Client 0: a table, if the owner gives --share-columns; or encoded inputs, as `.npy`, or `.npz` or"
-            " `.safetensors` with `x`.",
+            help=(
+                "For client 0: a table, if the owner uses --share-columns; or encoded inputs, as `.npy`, or as `.npz`"
+                " or `.safetensors` with an array `x`."
+            ),
             show_default=False,
         ),
     ] = None,
     model: Annotated[
-        Path | None, typer.Option(metavar="RUN", help="The owner: the folder of a finished run.", show_default=False)
+        Path | None,
+        typer.Option(metavar="RUN", help="For the model's owner: the folder of a finished run.", show_default=False),
     ] = None,
     out: Annotated[
         Path | None,
         typer.Option(
-            help="Client 0: write `prediction` to this .npz file; or a table to a .csv or .xlsx file.",
+            help="For client 0: write `prediction` to this .npz file, or a table to this .csv or .xlsx file.",
             show_default=False,
         ),
     ] = None,
@@ -82,14 +89,21 @@ def predict(
     as_json: Json = False,
     protocol: Annotated[
         PredictionProtocol,
-        typer.Option(help="The client and the owner alone, or with two helper servers. All must give the same."),
+        typer.Option(
+            help=(
+                "two-party: only the client and the model's owner; three-party: with two helper servers. All"
+                " participants must choose the same."
+            )
+        ),
     ] = PredictionProtocol.THREE_PARTY,
     share_columns: Annotated[
         bool,
         typer.Option(
             "--share-columns",
-            help="The owner: let the client give a table. It learns the columns' names, medians, spreads and categories"
-            " in the training data, and the names of the classes.",
+            help=(
+                "For the model's owner: let the client pass a table. The client learns the names, medians, spreads and"
+                " categories of the training data's columns, and the class names."
+            ),
         ),
     ] = False,
 ) -> None:
@@ -105,7 +119,7 @@ def predict(
 
     use_proxy(proxy)
     if inputs is not None and model is not None:
-        raise RunError("--inputs and --model belong to two participants", "give one of them")
+        raise RunError("--inputs and --model are for different participants", "give one of them")
     if share_columns and model is None:
         raise RunError("--share-columns is for the model's owner", "leave it out, or give --model RUN")
     is_table = inputs is not None and inputs.suffix not in prediction_files.ARRAYS
@@ -116,6 +130,7 @@ def predict(
     tables: list[NewRows] = []
 
     def encode(schema: bytes | None) -> Tensor:
+        """Read the input table and encode its rows with the schema that the model's owner sent."""
         assert inputs is not None
         tables.append(rows := table_schema.read_table(inputs, schema))
         for note in rows.notes:
@@ -172,7 +187,7 @@ def _print_classes(classes: Tensor, rows: NewRows | None, out: Path | None, as_j
 
 
 def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
-    """Return the model of a run as its owner offers it."""
+    """Load a run's model as the owner's `Offer`, including the table schema if `share_columns` is set."""
     from quorate.runs import final_model
     from quorate.serving.private import simulation, table_schema
     from quorate.tasks.tabular.prediction import TableReader
@@ -194,7 +209,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
 
 @contextmanager
 def _stopped() -> Iterator[None]:
-    """End quietly on Ctrl-C: there is nothing to resume."""
+    """On Ctrl-C, log that the prediction is unfinished and exit with status 130; there is nothing to resume."""
     try:
         yield
     except KeyboardInterrupt:

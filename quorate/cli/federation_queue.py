@@ -1,4 +1,4 @@
-"""The commands `quorate federation ...` that manage the trainings of a queue: submit, queue, start, cancel, repeat."""
+"""The `quorate federation ...` commands that manage a queue of training runs: submit, queue, start, cancel, repeat."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.sites.queue.entries import Queue
 
 Folder = Annotated[Path, typer.Argument(help="The queue's folder, on the server's machine.", show_default=False)]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The training's name.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the training run.", show_default=False)]
 MetricsAddress = Annotated[
     str | None,
     typer.Option(
@@ -36,13 +36,13 @@ PageAddress = Annotated[
     typer.Option(
         "--page",
         metavar="[HOST:]PORT",
-        help="Show a live page in browsers, at an address that is printed. Without HOST, on this machine only.",
+        help="Serve a live web page, and print its address. Without HOST, on this machine only.",
         show_default="none",
     ),
 ]
-_FEWEST = 3  # clients for which a recipe is checked, if there are none yet
-_EVENTS = 10  # that are shown
-_LOOK = 0.5  # seconds between two looks at the queue
+_FEWEST = 3  # a recipe is validated for at least this many clients
+_EVENTS = 10  # number of recent events shown
+_LOOK = 0.5  # polling interval in seconds
 
 
 def check_allowed_hosts(names: list[str] | None, page: str | None, metrics: str | None) -> Sequence[str]:
@@ -54,11 +54,11 @@ def check_allowed_hosts(names: list[str] | None, page: str | None, metrics: str 
 
 def submit(
     folder: Folder,
-    recipe: Annotated[Path, typer.Argument(help="Its recipe, a TOML file.", show_default=False)],
-    name: Annotated[str, typer.Option(help="The training's name. Default: the recipe's.")] = "",
-    priority: Annotated[int, typer.Option(help="Trainings with a larger number come first.")] = 0,
+    recipe: Annotated[Path, typer.Argument(help="The training run's recipe, a TOML file.", show_default=False)],
+    name: Annotated[str, typer.Option(help="Name of the training run. Default: the recipe's name.")] = "",
+    priority: Annotated[int, typer.Option(help="Training runs with a higher priority run first.")] = 0,
 ) -> None:
-    """Add a training to a queue, or change one that waits."""
+    """Add a training run to a queue, or change one that is still waiting."""
     from quorate.sites.queue.entries import Queue
     from quorate.sites.queue.recipes import resolved
 
@@ -70,10 +70,13 @@ def submit(
 
 def queue(
     folder: Folder,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait until all trainings are over, and say why.")] = False,
+    wait: Annotated[
+        bool,
+        typer.Option("--wait", help="Wait until all training runs have ended, and print what they are waiting for."),
+    ] = False,
     as_json: Json = False,
 ) -> None:
-    """Show the trainings of a queue, its clients, and what happened last."""
+    """Show a queue's training runs, its clients, and the most recent events."""
     from quorate.sites.queue.entries import Queue
 
     held = Queue.open(folder)
@@ -109,7 +112,7 @@ def _no_server(folder: Path) -> str:
 
 
 def _wait(held: Queue) -> None:
-    """Wait until all trainings are over, and print what they wait for whenever that changes."""
+    """Block until all training runs have ended, and print why they are waiting whenever that changes."""
     from quorate.sites.queue.entries import OVER
 
     said = list[str]()
@@ -128,7 +131,7 @@ def _wait(held: Queue) -> None:
 
 
 def start(folder: Folder, name: Name) -> None:
-    """Let a training begin without the connected sites that have not decided yet."""
+    """Let a training run start without waiting for connected sites that have not decided yet."""
     from quorate.sites.queue.entries import Queue
 
     entry = Queue.open(folder).start(name)
@@ -136,16 +139,16 @@ def start(folder: Folder, name: Name) -> None:
 
 
 def cancel(folder: Folder, name: Name) -> None:
-    """End a training that waits or runs."""
+    """Cancel a waiting or running training run."""
     from quorate.sites.queue.entries import Queue
 
     entry = Queue.open(folder).cancel(name)
     run = Queue.open(folder).run(entry.name)
-    write_output(f"training `{entry.name}` is cancelled{f'; what it has learnt until now is in {run}' * run.exists()}")
+    write_output(f"training `{entry.name}` is cancelled{f'; its progress so far is in {run}' * run.exists()}")
 
 
 def repeat(folder: Folder, name: Name) -> None:
-    """Begin a training anew, with the recipe of another one."""
+    """Queue a new training run that starts from scratch with the recipe of an existing one."""
     from quorate.sites.queue.entries import Queue
 
-    write_output(f"training `{Queue.open(folder).repeat(name).name}` waits; it begins anew")
+    write_output(f"training `{Queue.open(folder).repeat(name).name}` waits; it starts from scratch")

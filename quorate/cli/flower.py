@@ -1,4 +1,4 @@
-"""The command `quorate flower ...`: recipes as apps of Flower."""
+"""The `quorate flower ...` commands, which run recipes as Flower apps."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def init(
     where: Annotated[Path, typer.Argument(metavar="FOLDER", help="The app's folder.", show_default=False)],
     recipe: RecipeFile,
     out: Annotated[
-        Path | None, typer.Option(help="The run's folder on the SuperLink's machine; below runs/ by default.")
+        Path | None, typer.Option(help="Run folder on the SuperLink's machine. Default: a folder in runs/.")
     ] = None,
 ) -> None:
-    """Write an app's folder for `flwr run`."""
+    """Create a Flower app folder from a recipe, for `flwr run`."""
     from quorate.runs.flower.project import write_app
     from quorate.runs.recipe.recipe import load
 

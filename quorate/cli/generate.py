@@ -18,41 +18,50 @@ from quorate.core.files import to_json
 from quorate.core.terminal import escape_controls
 
 
-@Command("Use the model", 2, "continue a text, or answer, with a language model")
+@Command("Use the model", 2, "generate text or chat answers with a language model")
 def generate(
     run: RunFolder,
     prompts: Annotated[
         list[str] | None,
         typer.Argument(metavar="[TEXT]...", help="Texts to continue. Default: standard input.", show_default=False),
     ] = None,
-    chat: Annotated[bool, typer.Option("--chat", help="Answer each text as a message of a chat.")] = False,
-    max_tokens: Annotated[int, typer.Option(min=1, help="New tokens of each text, at most.")] = 128,
+    chat: Annotated[bool, typer.Option("--chat", help="Treat each text as a chat message, and answer it.")] = False,
+    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum number of new tokens per text.")] = 128,
     temperature: Annotated[
-        float, typer.Option(min=0, help="0: the likeliest tokens; the higher, the more surprising.")
+        float,
+        typer.Option(min=0, help="Sampling temperature: 0 picks the most likely token; higher values are more random."),
     ] = 0.8,
     top_p: Annotated[
-        float, typer.Option(min=0, max=1, help="Choose among the likeliest tokens that have this probability together.")
+        float,
+        typer.Option(
+            min=0,
+            max=1,
+            help="Nucleus sampling: sample from the most likely tokens whose probabilities sum to this value.",
+        ),
     ] = 1.0,
-    seed: Annotated[int, typer.Option(help="Equal seeds give equal texts.")] = 0,
-    stop: Annotated[list[str] | None, typer.Option(help="End before this text; can be repeated.")] = None,
+    seed: Annotated[int, typer.Option(help="Random seed; the same seed gives the same text.")] = 0,
+    stop: Annotated[list[str] | None, typer.Option(help="Stop generating before this text; can be repeated.")] = None,
     client: Whose = None,
     server: Annotated[
         str | None,
-        typer.Option(metavar="URL", help="Let `quorate serve` at this address write; it may use several machines."),
+        typer.Option(
+            metavar="URL",
+            help="Generate on the `quorate serve` server at this address, which may use several machines.",
+        ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the texts.")] = False,
     api_key_file: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A file with the key of --server. Default: the variable QUORATE_API_KEY, or no key.",
+            help="File with the API key for --server. Default: the variable QUORATE_API_KEY, or no key.",
             show_default=False,
         ),
     ] = None,
     device: Device = None,
     threads: Threads = None,
 ) -> None:
-    """Write texts with the language model of a run: each prompt and what follows it, or the answers alone."""
+    """Generate text with a run's language model: each prompt and its continuation, or with --chat only the answers."""
     from quorate.serving.endpoint.access import read_key
     from quorate.serving.language import model as language_model
     from quorate.serving.language.client import text_from
@@ -60,7 +69,7 @@ def generate(
     from quorate.tasks.language.generation import Sampling, text_after
 
     if server is not None and client is not None:
-        raise RecipeError("a server has one model, and no clients' own ones", "leave out --client")
+        raise RecipeError("a server serves one model, not the clients' personal models", "leave out --client")
     if server is not None and (device is not None or threads is not None):
         raise RecipeError(
             "with --server, this machine computes nothing", "give --device and --threads to quorate serve"
@@ -84,7 +93,7 @@ def generate(
         else:
             tokens = model.tokens.question([Message("user", prompt)]) if chat else model.tokens.encode(prompt)
             if len(tokens) >= model.context:
-                limit = f"it takes {model.context:,} at once, with those that it writes"
+                limit = f"its context is {model.context:,} tokens, including the generated ones"
                 err_console.print(f"the model sees only the last of the {len(tokens):,} tokens: {limit}", markup=False)
             pieces = text_after(model, tokens, sampling)
         if not as_json and not chat:

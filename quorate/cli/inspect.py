@@ -17,14 +17,14 @@ from quorate.core.files import require_replaceable, to_json
 @Command("Plan", 1, "check a recipe without running it: costs, and who can read what")
 def check(
     recipe: RecipeFile,
-    workers: Annotated[int | None, typer.Option(metavar="N", help="Instead of the recipe's number of workers.")] = None,
+    workers: Annotated[int | None, typer.Option(metavar="N", help="Number of workers; overrides the recipe's.")] = None,
     cluster: Machines = None,
     data: Data = None,
     details: Annotated[
-        bool, typer.Option("--details", help="Print all that is known, e.g. the cost of messages of several sizes.")
+        bool, typer.Option("--details", help="Print all details, e.g. the cost of messages of several sizes.")
     ] = False,
     proof: Annotated[
-        bool, typer.Option("--proof", help="Also refuse what `quorate proof record` would refuse.")
+        bool, typer.Option("--proof", help="Also check that `quorate proof record` would accept the recipe.")
     ] = False,
     track: Track = None,
     as_json: Json = False,
@@ -76,22 +76,30 @@ def check(
         raise checked.refusal
 
 
-@Command("Try and run", 4, "write the report of one or several runs again")
+@Command("Try and run", 4, "regenerate the report of one or several runs")
 def report(
-    runs: Annotated[list[Path], typer.Argument(help="Folders of runs.", show_default=False)],
-    out: Annotated[Path | None, typer.Option(help="File; default: in the run's folder.")] = None,
+    runs: Annotated[list[Path], typer.Argument(help="Run folders.", show_default=False)],
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            help="File to write. Default: report.html in the run folder, or in the current folder for several runs."
+        ),
+    ] = None,
     figure: Annotated[
         Path | None,
-        typer.Option(help="Draw a learning curve for a paper instead: .pdf or .svg.", show_default=False),
+        typer.Option(
+            help="Instead of a report, draw a learning curve for a paper to this .pdf or .svg file.", show_default=False
+        ),
     ] = None,
     measure: Annotated[
-        str | None, typer.Option(help="What the figure shows; default: accuracy, else test_loss.", show_default=False)
+        str | None,
+        typer.Option(help="Metric to plot. Default: accuracy if available, else test_loss.", show_default=False),
     ] = None,
     against: Annotated[str, typer.Option(help="The figure's horizontal axis: steps, clock or bytes.")] = "steps",
 ) -> None:
-    """Write the report of one run again, or of several together; or a figure of them for a paper.
+    """Regenerate the report of a run, write a joint report of several runs, or draw a figure for a paper.
 
-    Runs whose recipes differ only in their seeds are one line of the figure, with their range.
+    Runs whose recipes differ only in their seeds are drawn as one line, with their range.
     """
     from quorate.runs.report.page import write_report
 
@@ -112,12 +120,12 @@ def list_parts(
     name: Annotated[
         str | None,
         typer.Argument(
-            help="A part or a table of recipes, whose settings are listed; or a kind of parts, e.g. program.",
+            help="A part or recipe table whose settings to list, or a kind of part, e.g. program.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """List the parts that recipes can name, and the ready recipes; or all settings of one part."""
+    """List the ready recipes and the parts that a recipe can use, or all settings of one part."""
     from quorate.core import bundled, registry
 
     folders = [registry.KINDS.get(name, name)] if name is not None else list(dict.fromkeys(registry.KINDS.values()))
@@ -140,7 +148,7 @@ def list_parts(
 
 
 def _list_settings(name: str) -> None:
-    """List the settings of all parts, and of the table of recipes, that have a name."""
+    """Print the settings of every component and recipe table called `name`."""
     from quorate.core import registry
     from quorate.runs.recipe.recipe import SETTINGS
     from quorate.training.optimizer import optimizer_class

@@ -26,12 +26,12 @@ def measure(
         int | None, typer.Option(metavar="N", help="Measure this machine with N processes.", show_default=False)
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(help="The cluster file; default: standard output.", show_default=False)
+        Path | None, typer.Option(help="Cluster file to write. Default: standard output.", show_default=False)
     ] = None,
     data: Data = None,
     as_json: Json = False,
 ) -> None:
-    """Measure machines and their links for a recipe, and write a cluster file: --workers N here, or under torchrun."""
+    """Measure machines and their links for a recipe, and write a cluster file. Use --workers N, or torchrun."""
     from quorate.core.torchrun import under_torchrun
     from quorate.engines.processes.process_group import group
     from quorate.runs import run as runs
@@ -39,7 +39,7 @@ def measure(
 
     if under_torchrun():
         if workers is not None:
-            raise RecipeError("started by torchrun, a measurement has torchrun's workers", "leave out --workers")
+            raise RecipeError("under torchrun, the number of workers is set by torchrun", "leave out --workers")
         with group() as node, measurement.announced(node):
             chosen = runs.load_recipe(recipe, None, node.size)
             chosen.require_training("a measurement of machines")
@@ -50,7 +50,10 @@ def measure(
             _tell(chosen, recipe, machines, out, as_json)
         return
     if workers is None:
-        raise RecipeError("which machines?", "--workers 4 for processes of this one, or torchrun on each machine")
+        raise RecipeError(
+            "no machines to measure were given",
+            "--workers 4 to measure processes on this machine, or start torchrun on each machine",
+        )
     chosen = runs.load_recipe(recipe, None, workers)
     chosen.require_training("a measurement of machines")
     if workers == 1:
@@ -60,11 +63,12 @@ def measure(
 
 
 def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
+    """Write the measured cluster to `out` or to standard output, and print it as JSON if requested."""
     from quorate.studies import measurement
 
     if out is not None:
         before = measurement.write(out, chosen, machines)
-        kept = "" if before is None else f"; the file that was there is `{before}`"
+        kept = "" if before is None else f"; the previous file was kept as `{before}`"
         err_console.print(f"written: {out}{kept}", markup=False)
         err_console.print(
             f"next: quorate run {typed(recipe)} --simulate {len(machines)} --cluster {typed(out)}", markup=False
@@ -77,7 +81,7 @@ def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path |
 
 @Command(quiet=True)
 def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = None) -> None:
-    """Measure as one rank; started by `quorate measure --workers`."""
+    """Run one rank of a measurement; started by `quorate measure --workers`."""
     from quorate.engines.processes.launcher import die_with_parent, report
     from quorate.runs import run as runs
     from quorate.studies import measurement

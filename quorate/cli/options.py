@@ -1,4 +1,4 @@
-"""What all commands share: options, consoles, and how a run's result is printed."""
+"""Shared by all commands: options, consoles, and printing a run's result."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RunFolder = Annotated[Path, typer.Argument(help="A run's folder.", show_default=
 
 
 def _note_replaced_data(context: typer.Context, data: Path | None) -> Path | None:
-    """Say so if the variable QUORATE_DATA replaces the data folder of the command's run, and that folder exists."""
+    """Print a note if the variable QUORATE_DATA overrides the run's stored data folder, and that folder exists."""
     source, run = context.get_parameter_source("data"), context.params.get("run")
     if data is None or not run or context.resilient_parsing or source is None or source.name != "ENVIRONMENT":
         return data
@@ -42,7 +42,9 @@ def _note_replaced_data(context: typer.Context, data: Path | None) -> Path | Non
     except (OSError, ValueError, KeyError, TypeError):  # no data folder, or no run, which the command reports
         return data
     if is_replaced:
-        print_event(f"QUORATE_DATA replaces the run's data folder by `{data}`; to keep it, add --data {typed(stored)}")
+        print_event(
+            f"QUORATE_DATA replaces the run's data folder with `{data}`; to keep it, add --data {typed(stored)}"
+        )
     return data
 
 
@@ -57,7 +59,7 @@ Machines = Annotated[
     typer.Option(
         "--cluster",
         autocompletion=complete_cluster,
-        help="Ready cluster, or TOML file of the machines to simulate; replaces the recipe's.",
+        help="Machines to simulate: a ready cluster, or a TOML file. Overrides the recipe's cluster.",
         show_default=False,
     ),
 ]
@@ -67,8 +69,10 @@ Proxy = Annotated[
         "--proxy",
         metavar="URL",
         envvar="QUORATE_PROXY",
-        help="Connect through an HTTP proxy, such as http://proxy.example:3128; `environment`: that of https_proxy."
-        " Default: none.",
+        help=(
+            "Connect through an HTTP proxy, such as http://proxy.example:3128; `environment` uses the variable"
+            " https_proxy. Default: none."
+        ),
         show_default=False,
     ),
 ]
@@ -77,16 +81,16 @@ AllowHost = Annotated[
     typer.Option(
         "--allow-host",
         metavar="NAME[:PORT]",
-        help="A further name under which this HTTP server is reached, such as that of a proxy. May be repeated.",
+        help="Additional host name under which this HTTP server is reached, such as a proxy's. May be repeated.",
         show_default=False,
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on the last line.")]
-Seed = Annotated[int | None, typer.Option(help="Replaces the recipe's seed.", show_default=False)]
+Seed = Annotated[int | None, typer.Option(help="Random seed; overrides the recipe's.", show_default=False)]
 
 
 def _use_trackers(context: typer.Context, names: list[str] | None) -> list[str] | None:
-    """Send the command's runs to trackers; one that can't be used is refused before anything else happens."""
+    """Enable the named experiment trackers for this command, rejecting an unusable one before any work starts."""
     if names and not context.resilient_parsing:
         from quorate.runs.trackers.selection import use_trackers
 
@@ -113,9 +117,9 @@ def print_result(result: dict[str, Any], facts: dict[str, Any], as_json: bool, *
     """Print a run's result.
 
     Args:
-        facts: what its `run.json` holds.
+        facts: contents of the run's `run.json`.
         as_json: print the result as JSON, too.
-        again: another command has finished the run.
+        again: whether an earlier command finished the run; if so, no elapsed time is printed.
     """
     from quorate.runs.result import summary
 

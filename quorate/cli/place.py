@@ -21,25 +21,31 @@ if TYPE_CHECKING:
 _OBJECTIVES = ("latency", "throughput", "energy")
 
 
-@Command("Use the model", 4, "divide the model among device, edge and cloud")
+@Command("Use the model", 4, "split the model across device, edge and cloud")
 def place(
     run: RunFolder,
     cluster: Annotated[
-        Path, typer.Option(help="Ready cluster, or TOML file, with the tiers: home, mobile.", show_default=False)
+        Path, typer.Option(help="The tiers: a ready cluster (home, mobile), or a TOML file.", show_default=False)
     ],
-    objective: Annotated[str, typer.Option(help="latency, throughput, or energy of the first tier.")] = "latency",
+    objective: Annotated[
+        str, typer.Option(help="What to optimize: latency, throughput, or energy (of the first tier).")
+    ] = "latency",
     codec: Annotated[
         list[str] | None,
-        typer.Option(help="Codec that activations may have; may be repeated. Default: bf16 and int8; none: no codec."),
+        typer.Option(
+            help="Codec to consider for activations, or none for no codec; may be repeated. Default: bf16 and int8."
+        ),
     ] = None,
     max_loss: Annotated[
-        float, typer.Option(min=0, max=100, metavar="POINTS", help="Accuracy that may be lost, in percentage points.")
+        float, typer.Option(min=0, max=100, metavar="POINTS", help="Maximum loss of accuracy, in percentage points.")
     ] = 0.5,
-    exits: Annotated[bool, typer.Option(help="Let samples leave the model early if their class is sure.")] = True,
+    exits: Annotated[
+        bool, typer.Option(help="Allow early exits for samples that are classified with high confidence.")
+    ] = True,
     data: Data = None,
     as_json: Json = False,
 ) -> None:
-    """Divide a run's model among device, edge and cloud, and write the plan into the run's folder."""
+    """Split a run's model across device, edge and cloud, and write the plan to the run folder."""
     if objective not in _OBJECTIVES:
         raise RecipeError(f"there is no objective `{objective}`", suggestion(objective, _OBJECTIVES))
     from quorate.runs import final_model
@@ -69,7 +75,7 @@ def place(
 
 
 def _place_by_task(placed: Any, as_json: bool) -> None:
-    """Print how a model is divided whose task says so itself."""
+    """Print the placement computed by a task that has its own way of splitting its model."""
     width = max(map(len, placed.rows))
     for name, rate in placed.rows.items():
         out_console.print(f"{name:{width}}  {rate:.3g} tokens/s", markup=False)
@@ -81,7 +87,7 @@ def _place_by_task(placed: Any, as_json: bool) -> None:
 
 
 def _table(plan: Plan) -> Table:
-    """Return the plan beside its alternatives."""
+    """Return a table that compares the plan with its alternatives."""
     energy = plan.best.forecast.joules is not None
     table = Table(box=None, pad_edge=False)
     table.add_column("")
@@ -101,7 +107,7 @@ def _table(plan: Plan) -> Table:
 
 
 def _lines(plan: Plan) -> list[str]:
-    """Return who computes what, and where samples leave."""
+    """Return lines that list each tier's model units, the activation codec, and the early exits."""
     best, lines = plan.best, list[str]()
     for tier, each in enumerate(plan.tiers):
         its = [name for name, place in zip(plan.units, best.places, strict=True) if place == tier]
@@ -111,7 +117,8 @@ def _lines(plan: Plan) -> list[str]:
         lines.append(f"activations: codec {best.codec}" if best.codec else "activations: no codec")
     for name, share in zip(best.exits, best.shares, strict=True):
         lines.append(
-            f"early exit after unit {name}: {share:.0%} leave, with a probability of {best.threshold:.4g} or more"
+            f"early exit after unit {name}: {share:.0%} of samples exit, at a confidence of {best.threshold:.4g} or"
+            " more"
         )
     return lines
 

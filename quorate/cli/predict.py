@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 Whose = Annotated[
     int | None,
-    typer.Option("--client", metavar="I", help="The personal model of a client, in personalised federated learning."),
+    typer.Option(
+        "--client", metavar="I", help="Use the personal model of client I, in personalised federated learning."
+    ),
 ]
 
 
@@ -50,7 +52,7 @@ def predict(
     out: Annotated[
         Path | None,
         typer.Option(
-            help="Write `output` and `prediction` to this .npz file; or a table to a .csv or .xlsx file.",
+            help="Write `output` and `prediction` to this .npz file, or a table to this .csv or .xlsx file.",
             show_default=False,
         ),
     ] = None,
@@ -62,24 +64,30 @@ def predict(
         bool,
         typer.Option(
             "--private",
-            help="Simulate a client whose inputs the model's owner can't read, and that can't read the model.",
+            help=(
+                "Simulate private prediction: the model's owner can't read the inputs, and the client can't read the"
+                " model."
+            ),
         ),
     ] = False,
     cluster: Machines = None,
     protocol: Annotated[
         PredictionProtocol | None,
         typer.Option(
-            help="With --private: the client and the owner alone, or with two helper servers that must not collude."
-            " Default: two-party, unless the cluster, the model or the inputs call for three-party.",
+            help=(
+                "With --private. two-party: only the client and the model's owner; three-party: with two helper servers"
+                " that must not collude. Default: two-party, unless the cluster, the model or the inputs require"
+                " three-party."
+            ),
             show_default=False,
         ),
     ] = None,
     device: Device = None,
     threads: Threads = None,
 ) -> None:
-    """Predict with the model of a run: one line per input on standard output, measures on standard error.
+    """Predict with a run's model. Prints one line per input to standard output, and metrics to standard error.
 
-    The rows of a table keep their keys: standard output is a table, too.
+    If the input is a table, the output is a table too, and its rows keep their keys.
     """
     from quorate.runs import final_model, run_folder
     from quorate.serving import prediction_files
@@ -89,7 +97,7 @@ def predict(
     if run_folder.read(run)["task"] == "streamed_clicks":
         if private or device not in (None, "cpu", "auto") or (client, cluster, protocol) != (None, None, None):
             raise RunError(
-                "a run of `streamed_clicks` predicts with its one model, on the CPU",
+                "a `streamed_clicks` run supports only plain prediction with its single model, on the CPU",
                 "give only a file, --out, --data, --threads or --json",
             )
         set_up_device("cpu", threads)
@@ -143,11 +151,11 @@ def predict(
 
 
 def _predict_clicks(run: Path, inputs: Path | None, out: Path | None, data: Path | None, as_json: bool) -> None:
-    """Stream the predictions of a run of `streamed_clicks`; JSON holds only the measures, since rows may be many."""
+    """Stream the predictions of a `streamed_clicks` run. The JSON has only metrics, since there may be many rows."""
     from quorate.serving.click_predictions import ClickModel, RunningMeasures, write_predictions
 
     if out is not None and inputs is not None and out.resolve() == inputs.resolve():
-        raise RunError(f"`{out}` would be lost: it is the input", "name another file with --out")
+        raise RunError(f"`{out}` is the input file, and would be overwritten", "name another file with --out")
     model, measures = ClickModel(run), RunningMeasures()
     pieces = model.predict(model.read_test_data(data) if inputs is None else model.read(inputs), measures)
     if out is not None:
@@ -167,21 +175,21 @@ def _predict_clicks(run: Path, inputs: Path | None, out: Path | None, data: Path
 
 
 def print_csv(text: str) -> None:
-    """Print a table of predictions, without control characters that a terminal would obey."""
+    """Print a CSV table of predictions, escaping control characters that a terminal would interpret."""
     print(shown := escape_controls(text), end="")
     if shown != text:
         err_console.print("control characters are shown as escape sequences; --out FILE.csv keeps them")
 
 
-@Command("Use the model", 3, "write the model to a file that other programs load")
+@Command("Use the model", 3, "export the model to a file that other programs can load")
 def export(
     run: RunFolder,
     form: Annotated[Form, typer.Option("--format", help="File format.")] = Form.SAFETENSORS,
     client: Whose = None,
-    out: Annotated[Path | None, typer.Option(help="File; in the run's folder if not given.")] = None,
+    out: Annotated[Path | None, typer.Option(help="File to write. Default: a file in the run folder.")] = None,
     data: Data = None,
 ) -> None:
-    """Write the model of a run to a file: its tensors by name, or a program that runs without Quorate.
+    """Export a run's model to a file: its named tensors, or a program that runs without Quorate.
 
     `pretrained` is a folder for `from_pretrained` of `transformers`, or of `peft` if only adapters were trained.
     """

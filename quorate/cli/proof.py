@@ -44,28 +44,32 @@ Trained = Annotated[
     str,
     typer.Argument(
         metavar="RECIPE",
-        help="The agreed training: your own copy of the recipe, or FILE.py:FUNCTION, which returns a `Loop`.",
+        help="The agreed training procedure: your own copy of the recipe, or FILE.py:FUNCTION, which returns a `Loop`.",
         show_default=False,
     ),
 ]
-Nonce = Annotated[str, typer.Option(help="The verifier's random number for this training; see `quorate proof nonce`.")]
+Nonce = Annotated[
+    str, typer.Option(help="The verifier's random number for this training run; see `quorate proof nonce`.")
+]
 Every = Annotated[int, typer.Option(min=1, help="Steps between two checkpoints.")]
 WorkersKey = Annotated[
     Path, typer.Option("--key", help="The worker's private key; see `quorate proof key`.", show_default=False)
 ]
 Detect = Annotated[float, typer.Option(help="Required probability of detecting a forgery.")]
-Forged = Annotated[float, typer.Option(help="Smallest share of forged segments to detect.")]
-Size = Annotated[int | None, typer.Option(metavar="N", help="Workers of the run, if not the recipe's number.")]
+Forged = Annotated[float, typer.Option(help="Smallest fraction of forged segments that must be detected.")]
+Size = Annotated[
+    int | None, typer.Option(metavar="N", help="Number of workers in the run, if it differs from the recipe's.")
+]
 _ALL = 1 << 30  # segments
 _PRINTED = 20  # findings of an audit
 _OLD_RULES = "rules: {0.rules} were applied to the whole training"
-_PROVE, _VERIFY = "Prove a training", "Verify a training"  # groups of commands
+_PROVE, _VERIFY = "Prove a training run", "Verify a training run"  # groups of commands
 
 
-@Command("Check privacy and security", 3, "prove that a training was done as agreed, and verify proofs")
+@Command("Check privacy and security", 3, "prove that training was done as agreed, and verify proofs")
 @app.callback()
 def proof() -> None:
-    """Prove that a training was computed as agreed, and verify such proofs by recomputing random segments of it."""
+    """Prove that a training run was computed as agreed, and verify such proofs by recomputing random segments."""
 
 
 @app.command(rich_help_panel=_PROVE)
@@ -78,7 +82,7 @@ def key(file: Annotated[Path, typer.Argument(help="File for the private key.", s
 
 @app.command(rich_help_panel=_VERIFY)
 def nonce() -> None:
-    """Draw a nonce for one training by one worker: it rules out replayed proofs, and seeds that the worker chose."""
+    """Generate a nonce for one training run by one worker. It rules out replayed proofs and worker-chosen seeds."""
     from secrets import token_hex
 
     out_console.print(token_hex(32))
@@ -94,17 +98,17 @@ def record(
     workers: Annotated[int | None, typer.Option(metavar="N", help="Start N real processes on this machine.")] = None,
     room: Annotated[
         float | None,
-        typer.Option(metavar="MB", help="Disk limit for checkpoints; deleted ones are recomputed if needed."),
+        typer.Option(metavar="MB", help="Disk limit for checkpoints; deleted checkpoints are recomputed when needed."),
     ] = None,
     differences: Annotated[
-        bool, typer.Option("--differences", help="Store most checkpoints as differences from others.")
+        bool, typer.Option("--differences", help="Store most checkpoints as differences from other checkpoints.")
     ] = False,
-    out: Annotated[Path | None, typer.Option(help="Folder for the run; a new one below runs/ if not given.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Folder for the run. Default: a new folder in runs/.")] = None,
     data: Data = None,
     as_json: Json = False,
     track: Track = None,
 ) -> None:
-    """Run a recipe, and write a proof into the run's folder; the seed follows from the nonce."""
+    """Run a recipe, and write a proof to the run folder. The seed is derived from the nonce."""
     from quorate.proofs import keys
     from quorate.runs import run, run_folder
     from quorate.runs.proofs import recorder
@@ -176,19 +180,23 @@ def show(
 
 @app.command(rich_help_panel=_VERIFY)
 def challenge(
-    proof: Annotated[Path, typer.Argument(help="The claim.json of a worker, or its folder.", show_default=False)],
+    proof: Annotated[
+        Path, typer.Argument(help="A worker's claim.json, or the folder that contains it.", show_default=False)
+    ],
     out: Annotated[Path, typer.Option(help="File for the challenge.")] = Path("challenge.json"),
     detect: Detect = 0.99,
     forged: Forged = 0.1,
     ends: Annotated[
         bool,
-        typer.Option("--ends", help="Also request the further checkpoints that --tolerance needs."),
+        typer.Option("--ends", help="Also request the additional checkpoints that `verify --tolerance` needs."),
     ] = False,
     sealed: Annotated[
         bool, typer.Option("--sealed", help="Request a response that is encrypted to a new key.")
     ] = False,
 ) -> None:
-    """Draw the segments whose checkpoints a worker has to send, after it has committed to all of them."""
+    """Create a challenge: pick random segments whose checkpoints the worker must send, after it has committed to
+    all.
+    """
     from quorate.core.files import write_atomically
     from quorate.proofs.challenge import draw_challenge, required_segments
     from quorate.proofs.claim import write_document
@@ -206,7 +214,7 @@ def challenge(
 
 
 def _rules_of(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
-    """Return `choose_rules` for a complete proof, in which they don't depend on a challenge."""
+    """Return the procedure to verify a complete proof with, and whether it follows an earlier version's rules."""
     from quorate.proofs.response import Proof
     from quorate.runs.proofs.rules import choose_rules
 
@@ -223,7 +231,7 @@ def open_segments(
     size: Size = None,
     data: Data = None,
 ) -> None:
-    """Write the response to a challenge: the requested checkpoints with their openings."""
+    """Write the response to a challenge: the requested checkpoints, and the openings of their commitments."""
     from quorate.proofs import response
     from quorate.proofs.challenge import Challenge
     from quorate.proofs.claim import read_document
@@ -239,19 +247,24 @@ def verify(
     proof: Annotated[Path, typer.Argument(help="The folder of a proof, or of a response to a challenge.")],
     trained: Trained,
     nonce: Nonce = "",
-    worker: Annotated[str | None, typer.Option(help="The worker's public key; any worker if not given.")] = None,
+    worker: Annotated[str | None, typer.Option(help="The worker's public key. Default: accept any worker.")] = None,
     detect: Detect = 0.99,
     forged: Forged = 0.1,
-    everything: Annotated[bool, typer.Option("--all", help="Recompute the whole training.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Recompute the whole training run.")] = False,
     claim: Annotated[
-        Path | None, typer.Option(help="For a response: the claim that came before the challenge.")
+        Path | None,
+        typer.Option(help="When verifying a response: the claim that the worker sent before the challenge."),
     ] = None,
-    challenge: Annotated[Path | None, typer.Option(help="For a response: the challenge.")] = None,
-    key: Annotated[Path | None, typer.Option(help="For an encrypted response: the challenge's key.")] = None,
-    tolerance: Annotated[Path | None, typer.Option(help="The result of `quorate proof calibrate`.")] = None,
+    challenge: Annotated[Path | None, typer.Option(help="When verifying a response: the challenge file.")] = None,
+    key: Annotated[
+        Path | None, typer.Option(help="When verifying an encrypted response: the challenge's key file.")
+    ] = None,
+    tolerance: Annotated[Path | None, typer.Option(help="Tolerance file written by `quorate proof calibrate`.")] = None,
     model: Annotated[
         Path | None,
-        typer.Option(help="The delivered model, a safetensors file; the run's own if the proof is in a run's folder."),
+        typer.Option(
+            help="The delivered model, a safetensors file. Default: the run's model, if the proof is in a run folder."
+        ),
     ] = None,
     size: Size = None,
     data: Data = None,
@@ -319,12 +332,14 @@ def verify(
 def calibrate(
     trained: Trained,
     every: Every = 32,
-    parts: Annotated[int, typer.Option(min=1, help="Number of segments to compute twice, from the first on.")] = 4,
+    parts: Annotated[
+        int, typer.Option(min=1, help="Number of segments to compute twice, starting with the first.")
+    ] = 4,
     out: Annotated[Path, typer.Option(help="File for the result.")] = Path("tolerance.json"),
     size: Size = None,
     data: Data = None,
 ) -> None:
-    """Measure the effect of rounding errors on honest trainings, as a tolerance for `verify` on other machines."""
+    """Measure how rounding errors affect honest training runs, to get a tolerance for `verify` on other machines."""
     from quorate.proofs.calibration import calibrate as measure
     from quorate.proofs.claim import write_document
 
@@ -348,14 +363,16 @@ def dispute(
     size: Size = None,
     data: Data = None,
 ) -> None:
-    """Compare two proofs of one training: recompute the first segment that differs, and name who is wrong in it."""
+    """Compare two proofs of the same training run: recompute the first segment that differs, and report which is
+    wrong.
+    """
     from quorate.proofs.dispute import Prover, settle
 
     agreed = procedure_of(trained, size, data)
     procedure, old_rules = _rules_of(one, agreed)
     if old_rules != _rules_of(other, agreed)[1]:
         raise DataError(
-            "only one of the two proofs begins by the rules of an earlier version, so that they can't be compared",
+            "only one of the two proofs follows the rules of an earlier version, so they can't be compared",
             "check each with `quorate proof verify --all`",
         )
     if old_rules:
@@ -379,7 +396,7 @@ def audit_server(
     ] = None,
     tolerance: Annotated[
         float,
-        typer.Option(min=0, help="Largest relative error of a server step; 0: equal bits."),
+        typer.Option(min=0, help="Largest allowed relative error of a server step; 0 requires bit-identical results."),
     ] = 0.0,
     data: Data = None,
     as_json: Json = False,

@@ -1,4 +1,4 @@
-"""Arguments and results of the `quorate proof` commands: trainings, claims and keys; verdicts as text and as JSON."""
+"""Parse the arguments of the `quorate proof` commands, and format their verdicts as text and as JSON."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _FORGED_SHARES = (0.5, 0.1, 0.01)  # for which the probability of detection is p
 
 
 def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure:
-    """Return the training that a command-line argument names: a recipe, or a function that returns a `Loop`.
+    """Load the training procedure named on the command line: a recipe, or a function that returns a `Loop`.
 
     Raises:
-        QuorateError: if there is none, or it can't be replayed.
+        QuorateError: if the procedure does not exist, or can't be replayed.
     """
     from quorate.core import registry
     from quorate.proofs.loop import Loop
@@ -44,7 +44,7 @@ def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure
 
 
 def require_provable(recipe: Recipe, data: Path | None) -> list[str]:
-    """Refuse a recipe as `quorate proof record` would, and return the notes that it would print.
+    """Validate a recipe as `quorate proof record` would, and return the notes that command would print.
 
     Raises:
         QuorateError: with the setting to change.
@@ -57,7 +57,7 @@ def require_provable(recipe: Recipe, data: Path | None) -> list[str]:
 
 
 def claim_in(path: Path) -> Claim:
-    """Read a claim, by its file or the folder of a proof.
+    """Read a claim from its file, or from the folder of a proof.
 
     Raises:
         DataError: if it is missing or invalid.
@@ -76,7 +76,7 @@ def claim_in(path: Path) -> Claim:
 
 
 def public_key(text: str) -> bytes:
-    """Return the 32 bytes of a public key.
+    """Parse a hexadecimal public key into its 32 bytes.
 
     Raises:
         QuorateError: if the text is not a public key.
@@ -93,7 +93,7 @@ def public_key(text: str) -> bytes:
 
 
 def segment_line(job: Job, segment: SegmentResult) -> str:
-    """Return a line on a recomputed segment."""
+    """Format the result of recomputing one segment as a line of text."""
     steps = f"steps {job.step_of(segment.number) + 1} to {job.step_of(segment.number + 1)}"
     if segment.error is not None:
         return f"{steps}: {'INVALID' if segment.doubt is None else 'differs'}: {segment.error}"
@@ -109,8 +109,8 @@ def detection_probability(count: int, segments: int, forged: float) -> float:
 
     Args:
         count: number of recomputed segments, drawn without replacement.
-        segments: number of segments of the training.
-        forged: share of forged segments, rounded to at least one segment.
+        segments: total number of segments in the training run.
+        forged: fraction of forged segments, rounded to at least one segment.
     """
     bad = max(1, round(forged * segments))
     missed = 1.0
@@ -141,14 +141,14 @@ def verdict_lines(claim: Claim, verdict: Verdict) -> Iterator[str]:
 
 
 def _format_chance(probability: float) -> str:
-    """Return a probability in percent, without rounding it to a certainty."""
+    """Format a probability as a percentage, without rounding it to 0% or 100%."""
     if 0.995 <= probability < 1:
         return "over 99%"
     return "under 1%" if 0 < probability <= 0.005 else f"{probability:.0%}"
 
 
 def _describe_distances(verdict: Verdict) -> Iterator[str]:
-    """Yield the lines on the distances that were found within a tolerance."""
+    """Yield lines that summarize the recomputed segments' distances, if a tolerance was applied."""
     if verdict.tolerance is None or not verdict.segments:
         return
     weights, rest = ([getattr(each, name) for each in verdict.segments] for name in ("distance", "rest_distance"))
@@ -168,10 +168,10 @@ def _describe_distances(verdict: Verdict) -> Iterator[str]:
 
 
 def describe_outcome(outcome: Outcome, folders: Sequence[Path], steps: int) -> Iterator[str]:
-    """Yield the lines on a dispute between the proofs in two folders, for a training of so many steps."""
+    """Yield lines that describe the outcome of a dispute between two proofs of a run with `steps` steps."""
     rest = "`quorate proof verify --all` checks a whole proof"
     if outcome.step is None:
-        yield f"the results are equal; no step was recomputed, so that both may be forged alike: {rest}"
+        yield f"the results are equal; no step was recomputed, so both may be forged in the same way: {rest}"
         return
     if outcome.recomputed:
         checked = f"steps {outcome.recomputed[0]} to {outcome.step}"

@@ -37,7 +37,7 @@ Given = ParamSpec("Given")
 
 
 def _naming_stopped_runs(command: Callable[Given, None]) -> Callable[Given, None]:
-    """Have a command print what continues a run that was stopped; typer does not pass on an exception of Ctrl-C."""
+    """Decorate a command to print how to resume a stopped run; typer does not propagate the Ctrl-C exception."""
 
     @wraps(command)
     def naming(*given: Given.args, **options: Given.kwargs) -> None:
@@ -67,26 +67,29 @@ def run(
     ] = None,
     workers: Annotated[int | None, typer.Option(metavar="N", help="Start N real processes on this machine.")] = None,
     cluster: Machines = None,
-    elastic: Annotated[bool, typer.Option("--elastic", help="Let workers join and leave; with --workers.")] = False,
+    elastic: Annotated[
+        bool, typer.Option("--elastic", help="Let workers join and leave during the run; needs --workers.")
+    ] = False,
     minimum: Annotated[
-        int | None, typer.Option(metavar="M", help="Minimum of workers of an elastic run; default: more than half.")
+        int | None,
+        typer.Option(metavar="M", help="Minimum number of workers in an elastic run; default: more than half."),
     ] = None,
     respawn: Annotated[bool, typer.Option("--respawn", help="Replace a worker that fails.")] = False,
     host: Annotated[
         str | None,
-        typer.Option(help="Address of this machine for workers on other machines.", show_default="127.0.0.1"),
+        typer.Option(help="Address at which workers on other machines reach this machine.", show_default="127.0.0.1"),
     ] = None,
     hosts: Annotated[
         str | None,
-        typer.Option(
-            metavar="A,B,...", help="Run one worker on each of these machines, by your ssh.", show_default=False
-        ),
+        typer.Option(metavar="A,B,...", help="Run one worker on each of these machines, over ssh.", show_default=False),
     ] = None,
     engine: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Where to run: a file of quorate/runs/engines.", show_default=False),
+        typer.Option(
+            metavar="NAME", help="Engine to run on: the name of a module in quorate/runs/engines.", show_default=False
+        ),
     ] = None,
-    out: Annotated[Path | None, typer.Option(help="Folder for the run; default: a new one below runs/.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Folder for the run; default: a new folder in runs/.")] = None,
     data: Data = None,
     seed: Seed = None,
     as_json: Json = False,
@@ -94,7 +97,7 @@ def run(
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
 ) -> None:
-    """Run a recipe: simulated, on processes of this machine, or, started by torchrun, on a cluster."""
+    """Run a recipe in the simulator, on processes of this machine, or on a cluster when started by torchrun."""
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
     from quorate.runs.devices import suggest_gpu
@@ -104,7 +107,9 @@ def run(
     if simulate is not None and workers is not None:
         raise RecipeError("--simulate and --workers exclude each other", "give one of them")
     if launched is not None and (simulate is not None or workers is not None):
-        raise RecipeError("started by torchrun, a run has torchrun's workers", "leave out --simulate and --workers")
+        raise RecipeError(
+            "under torchrun, the number of workers is set by torchrun", "leave out --simulate and --workers"
+        )
     if elastic and workers is None:
         raise RecipeError("an elastic run needs real processes", "--workers 4 --elastic")
     if engine not in (None, "elastic") and elastic:
@@ -127,7 +132,7 @@ def run(
         result = runs.begin(
             chosen, asked, chosen.workers, out, data, progress, log, show=shown(), device=device, threads=threads
         )
-    if result:  # of a cluster, only the first process has one
+    if result:  # on a cluster, only the first process has a result
         print_result(result, run_folder.read(Path(result["run"])), as_json)
 
 
@@ -135,7 +140,7 @@ def run(
 def worker(
     where: Path, rank: int, size: int, store: Path, show: Annotated[bool, typer.Option("--show")] = False
 ) -> None:
-    """Work as one rank of a run; started by `quorate run --workers`."""
+    """Run one rank of a run; started by `quorate run --workers`."""
     from quorate.engines.processes.launcher import die_with_parent, report
     from quorate.runs import process_worker as workers
     from quorate.runs import run_folder
@@ -153,7 +158,7 @@ def worker(
 
 @Command(quiet=True)
 def hosted(where: Path, data: Data = None) -> None:
-    """Work as one rank of a run until standard input ends; started by `quorate run --hosts`."""
+    """Run one rank of a run until standard input closes; started by `quorate run --hosts`."""
     asked = json.loads(sys.stdin.readline())
 
     def stop_at_end_of_input() -> None:
@@ -182,25 +187,27 @@ def resume(
     run: RunFolder,
     data: Data = None,
     workers: Annotated[
-        int | None, typer.Option(metavar="N", help="The number of workers from now on; default: as before.")
+        int | None, typer.Option(metavar="N", help="Number of workers to continue with; default: unchanged.")
     ] = None,
     as_json: Json = False,
     hosts: Annotated[
         str | None,
-        typer.Option(metavar="A,B,...", help="Continue a run of --hosts on these machines.", show_default=False),
+        typer.Option(
+            metavar="A,B,...", help="Resume a run that was started with --hosts on these machines.", show_default=False
+        ),
     ] = None,
     track: Track = None,
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
 ) -> None:
-    """Resume a stopped run from its last checkpoint; the result is that of an uninterrupted run."""
+    """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
 
     if engines.launched() is not None:
         if workers is not None or hosts is not None:
             option = "--workers" if hosts is None else "--hosts"
-            raise RecipeError("started by torchrun, a run has torchrun's workers", f"leave out {option}")
+            raise RecipeError("under torchrun, the number of workers is set by torchrun", f"leave out {option}")
         if result := runs.resume(run, data, log=log, device=device, threads=threads):
             print_result(result, run_folder.read(run), as_json)
         return
@@ -211,10 +218,12 @@ def resume(
     facts = run_folder.read(run)
     engine = engines.of(facts["engine"])
     if run_folder.is_over(run):
-        result = runs.resume(run)  # which sends trackers what they lack
+        result = runs.resume(run)  # sends any missing records to the trackers
         out_console.print(f"`{run}` is finished already", markup=False)
         if facts.get("workload") != "regression":
-            out_console.print(f'`weights = "{run}"` in [task] of another recipe trains its model further', markup=False)
+            out_console.print(
+                f'to train its model further, set `weights = "{run}"` in [task] of another recipe', markup=False
+            )
         print_result(result, facts, as_json, again=True)
         engine.inform(run)
         return

@@ -26,7 +26,7 @@ _HTTP = "127.0.0.1:8000"
 
 
 class Role(StrEnum):
-    """Machines that divide a model: its tiers, or of a language model the leader and the workers."""
+    """A machine's role in serving a split model: a tier, or for a language model the leader or a worker."""
 
     DEVICE = "device"
     EDGE = "edge"
@@ -35,33 +35,41 @@ class Role(StrEnum):
     WORKER = "worker"
 
 
-@Command("Use the model", 2, "answer requests with the model, on one or several machines")
+@Command("Use the model", 2, "serve the model over HTTP, on one or several machines")
 def serve(
     run: RunFolder,
     role: Annotated[
         Role | None,
         typer.Option(
             "--as",
-            help="This machine's part of a divided model; of a language model, leader or worker. Default: it has all.",
+            help=(
+                "This machine's role in a split model; for a language model, leader or worker. Default: serve the whole"
+                " model."
+            ),
         ),
     ] = None,
     http: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help=f"The HTTP endpoint, without TLS. Default: {_HTTP}; of edge, cloud and worker, none.",
+            help=f"Address of the HTTP endpoint, without TLS. Default: {_HTTP}; none for edge, cloud and worker.",
             show_default=False,
         ),
     ] = None,
     identity: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="Of edge, cloud and leader: the folder of `quorate federation init`."),
+        typer.Option(
+            metavar="FOLDER", help="For edge, cloud and leader: the folder created by `quorate federation init`."
+        ),
     ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Of edge, cloud and leader: where others connect. Default: the federation's port, on all networks.",
+            help=(
+                "For edge, cloud and leader: address to listen on for other machines. Default: the federation's port,"
+                " on all network interfaces."
+            ),
             show_default=False,
         ),
     ] = None,
@@ -69,35 +77,46 @@ def serve(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Of device, edge and worker: the bundle with which the next tier, or the leader, has invited them.",
+            help="For device, edge and worker: the invitation bundle from the next tier or the leader.",
         ),
     ] = None,
     cut: Annotated[
         str | None,
         typer.Option(
-            metavar="UNIT", help="The first unit of the model that the next tier computes. Default: by placement.json."
+            metavar="UNIT",
+            help="The first unit of the model that the next tier computes. Default: from placement.json.",
         ),
     ] = None,
     codec: Annotated[
         str | None,
-        typer.Option(help="Codec of the activations, such as int8. Default: by placement.json, or none."),
+        typer.Option(help="Codec for the activations, such as int8. Default: from placement.json, or none."),
     ] = None,
     timeout: Annotated[
-        float, typer.Option(min=0.001, help="Seconds after which another machine computes what one has not answered.")
+        float,
+        typer.Option(
+            min=0.001, help="Seconds to wait for a machine's answer before another machine computes it instead."
+        ),
     ] = 1.0,
     fastest: Annotated[
-        bool, typer.Option("--fastest", help="Use the next tier only while that is faster than this one alone.")
+        bool,
+        typer.Option(
+            "--fastest", help="Use the next tier only while that is faster than computing everything on this tier."
+        ),
     ] = False,
     batch: Annotated[
-        int, typer.Option(min=1, help="Samples that are computed together, at most. 1: each request alone.")
+        int, typer.Option(min=1, help="Maximum number of samples per batch; 1 computes each request separately.")
     ] = 32,
-    wait: Annotated[float, typer.Option(min=0, max=10, help="Seconds that a request waits for others.")] = 0.002,
+    wait: Annotated[
+        float, typer.Option(min=0, max=10, help="Seconds that a request waits for more requests to fill a batch.")
+    ] = 0.002,
     queue: Annotated[
-        int, typer.Option(min=1, help="Requests that may wait; further ones get the answer that the server is busy.")
+        int, typer.Option(min=1, help="Maximum number of waiting requests; further requests are rejected as busy.")
     ] = 256,
     client: Annotated[
         int | None,
-        typer.Option("--client", metavar="I", help="The personal model of a client, in personalised learning."),
+        typer.Option(
+            "--client", metavar="I", help="Serve the personal model of client I, in personalised federated learning."
+        ),
     ] = None,
     data: Data = None,
     allow_host: AllowHost = None,
@@ -105,7 +124,10 @@ def serve(
         list[str] | None,
         typer.Option(
             metavar="URL",
-            help="A web page that may send requests (CORS), such as http://localhost:3000; `*`: all. May be repeated.",
+            help=(
+                "Origin of a web page that may send requests (CORS), such as http://localhost:3000; `*` allows all. May"
+                " be repeated."
+            ),
             show_default=False,
         ),
     ] = None,
@@ -113,16 +135,19 @@ def serve(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A file with the key that HTTP requests must have. Default: the variable QUORATE_API_KEY, or no key.",
+            help=(
+                "File with the API key that HTTP requests must present. Default: the variable QUORATE_API_KEY, or no"
+                " key."
+            ),
             show_default=False,
         ),
     ] = None,
     device: Device = None,
     threads: Threads = None,
 ) -> None:
-    """Answer requests with the model of a run until Ctrl-C: POST /predict, GET /health, GET /metrics.
+    """Serve a run's model over HTTP until Ctrl-C: POST /predict, GET /health, GET /metrics.
 
-    A language model speaks OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
+    A language model is served with OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
     """
     from quorate.network.allowed_hosts import parse_names
     from quorate.serving.endpoint.access import Access, read_key
@@ -172,14 +197,14 @@ def serve(
 
 
 def _wait_for_signal() -> None:
-    """Wait for ever, in short spells: a signal that another thread receives does not wake the main thread."""
+    """Block forever, in short waits: a signal that another thread receives does not wake the main thread."""
     never = threading.Event()
     while not never.wait(0.2):
         pass
 
 
 def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed: str | None = None) -> None:
-    """Refuse options of other roles, and a missing one."""
+    """Raise `RecipeError` if options are given that don't fit the role, or if the `needed` option is missing."""
     named = [name for name, value in given.items() if value is not None]
     if named and not fits:
         raise RecipeError(
@@ -196,7 +221,7 @@ def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed:
 def _announce(
     stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str], access: Access
 ) -> None:
-    """Begin to answer HTTP, and print where this tier listens."""
+    """Start the HTTP endpoint, if there is one, and print the addresses on which this tier listens."""
     from quorate.serving.endpoint import http_endpoint
 
     if running.address is not None:
@@ -214,7 +239,7 @@ def _announce(
 
 @contextmanager
 def _stopped_by_ctrl_c() -> Iterator[None]:
-    """End without an error on Ctrl-C, which is how a server ends."""
+    """Treat Ctrl-C as a normal shutdown of the server instead of an error."""
     try:
         yield
     except KeyboardInterrupt:

@@ -21,7 +21,7 @@ def _milliseconds(seconds: float | None) -> str:
 
 
 def serving_table(running: Running) -> RenderableType:
-    """Return the answers by tier, and the state of the link to the next tier."""
+    """Return a table of answer counts and latencies by tier, with the state of the link to the next tier."""
     statistics, state = running.statistics, running.link_state
     table = Table(box=None, pad_edge=False)
     for name in ("computed by", "answers", "share", "median", "99 %"):
@@ -43,6 +43,8 @@ def serving_table(running: Running) -> RenderableType:
 
 
 class _Shown:
+    """A rich renderable that rebuilds its content on every refresh."""
+
     def __init__(self, content: Callable[[], RenderableType]) -> None:
         self._content = content
 
@@ -51,5 +53,5 @@ class _Shown:
 
 
 def live(running: Running, console: Console) -> AbstractContextManager[Live]:
-    """Draw the table while the context lasts, and leave it there at the end."""
+    """Return a context manager that keeps the table updated on the console, and leaves it there on exit."""
     return Live(_Shown(lambda: serving_table(running)), console=console, refresh_per_second=2)

@@ -1,4 +1,4 @@
-"""The commands `quorate volunteer ...`: train with strangers' machines, which join by typing one line."""
+"""The `quorate volunteer ...` commands: train on the machines of volunteers, who join with one command."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ app = typer.Typer(no_args_is_help=True)
 _INTERRUPTED = 130  # the exit status that shells give to Ctrl-C
 
 
-@Command("Train with others", 2, "train with strangers' machines, which join by typing one line", resumable=True)
+@Command("Train with others", 2, "train on the machines of volunteers, who join with one command", resumable=True)
 @app.callback()
 def volunteer() -> None:
-    """Train with strangers' machines on public data: they join by typing one line."""
+    """Train on public data with the machines of volunteers, who join with one command."""
 
 
 @app.command()
@@ -33,19 +33,24 @@ def serve(
     host: Annotated[
         list[str] | None,
         typer.Option(
-            help="Name or address by which others reach this machine; may be repeated. Default: only this one can join."
+            help=(
+                "Name or address at which volunteers reach this machine; may be repeated. Default: only this machine"
+                " can join."
+            )
         ),
     ] = None,
     port: Annotated[
         int | None,
         typer.Option(
-            help="The first of three ports in a row: for training, operators and enrolment. Default: 9092.",
+            help="First of three consecutive ports, for training, operators and enrolment. Default: 9092.",
             show_default=False,
         ),
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Folder for the run; a run that it holds is resumed. Default: a new folder in runs/."),
+        typer.Option(
+            help="Run folder; if it already contains a run, that run is resumed. Default: a new folder in runs/."
+        ),
     ] = None,
     data: Data = None,
     share: Annotated[
@@ -53,13 +58,15 @@ def serve(
     ] = True,
     hold: Annotated[
         str,
-        typer.Option(metavar="TIME", help="Time after which the place of an absent volunteer may go to a newcomer."),
+        typer.Option(
+            metavar="TIME", help="How long an absent volunteer's place is held before it may go to a newcomer."
+        ),
     ] = "10min",
     seed: Seed = None,
     as_json: Json = False,
     track: Track = None,
 ) -> None:
-    """Train by a federated recipe with everybody who joins; print the line that they type."""
+    """Run a federated recipe with everybody who joins, and print the command with which volunteers join."""
     require_installed()
     from quorate.runs import run as runs
     from quorate.runs import run_folder, workloads
@@ -78,29 +85,37 @@ def serve(
 @app.command()
 def join(
     address: Annotated[
-        str, typer.Argument(metavar="HOST:PORT/CODE", help="What the organiser has published.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="HOST:PORT/CODE", help="The address and code that the organiser has published.", show_default=False
+        ),
     ],
     name: Annotated[str, typer.Option(help="Your name in the public table. Default: a number.")] = "",
-    threads: Annotated[int, typer.Option(min=1, help="Threads for computing.")] = 1,
-    disk: Annotated[str, typer.Option(metavar="SIZE", help="Data that may be downloaded, at most.")] = "2GB",
+    threads: Annotated[int, typer.Option(min=1, help="Number of threads to compute with.")] = 1,
+    disk: Annotated[str, typer.Option(metavar="SIZE", help="Maximum amount of data to download.")] = "2GB",
     connections: Annotated[
-        int, typer.Option(min=1, max=2, help="1 needs less memory, but waits while it sends and receives.")
+        int,
+        typer.Option(
+            min=1, max=2, help="Number of connections; 1 needs less memory, but is idle while it sends and receives."
+        ),
     ] = 2,
     home: Annotated[
         Path | None,
         typer.Option(help="Folder for keys, data and state. Default: ~/.quorate/volunteer.", show_default=False),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option(help="Your own copy of the data, in place of a download.", show_default=False)
+        Path | None,
+        typer.Option(help="Your own copy of the data, to use instead of downloading it.", show_default=False),
     ] = None,
     recipe: Annotated[
         Path | None,
         typer.Option(
-            help="Your own copy of a recipe that runs code, which is never taken from the server.", show_default=False
+            help="Your own copy of the recipe; needed if it runs code, since code is never taken from the server.",
+            show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Train a model with others until the training is finished or you press Ctrl-C."""
+    """Contribute this machine to a training run until it finishes or you press Ctrl-C."""
     require_installed()
     from quorate.volunteers import client
     from quorate.volunteers.address import parse
@@ -118,7 +133,7 @@ def join(
 
 
 def _leave(text: str, status: int) -> None:
-    """Print a last line and end at once: a thread may still compute an update that nobody needs."""
+    """Print a last line and exit immediately, since a thread may still be computing an update that is not needed."""
     out_console.print(text, markup=False)
     sys.stdout.flush()
     sys.stderr.flush()
@@ -126,7 +141,7 @@ def _leave(text: str, status: int) -> None:
 
 
 def _size(text: str) -> int:
-    """Read a number of bytes, such as 500MB."""
+    """Parse the value of `--disk`, such as 500MB, into bytes."""
     from quorate.core.cluster import bytes_of
 
     try:
@@ -136,7 +151,7 @@ def _size(text: str) -> int:
 
 
 def _seconds(text: str) -> float:
-    """Read a duration, such as 10min."""
+    """Parse the value of `--hold`, such as 10min, into seconds."""
     from quorate.core.cluster import seconds
 
     try:

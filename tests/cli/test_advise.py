@@ -28,9 +28,9 @@ def test_an_interrupted_search_says_how_it_continues(monkeypatch, capsys, tmp_pa
     def interrupted(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(search, "costs_of_step", interrupted)
+    monkeypatch.setattr(search, "forecast_step_costs", interrupted)
     assert call(monkeypatch, "advise", recipe, "--target", TARGET) == 130
-    assert capsys.readouterr().err == "stopped; the same command continues with what is in `advice`\n"
+    assert capsys.readouterr().err == "stopped; the same command continues from the results in `advice`\n"
 
 
 def test_mistakes_are_refused_with_what_to_type(monkeypatch, capsys, tmp_path):

@@ -67,9 +67,9 @@ def test_a_sweep_has_a_row_for_each_run(monkeypatch, capsys, tmp_path):
         (["compare", "RECIPE", "--metric", "loss"], "--metric is for comparisons by several seeds"),
         (["compare", "RECIPE", "RUN", "--seeds", 2], "folders of runs are compared single runs"),
         (["compare", "RECIPE", "--seeds", 2, "--leakage"], "--leakage compares single runs"),
-        (["compare", "RECIPE", "--tune", "lr"], "`lr` does not say which values a setting gets"),
+        (["compare", "RECIPE", "--tune", "lr"], "`lr` is not of the form KEY=VALUE,VALUE"),
         (["sweep", "RECIPE", "optimizer.lr=a"], "lr"),
-        (["sweep", "RECIPE", "optimizer.lr=1", "--target", "accuracy=1", "--metric", "loss"], "reach a target"),
+        (["sweep", "RECIPE", "optimizer.lr=1", "--target", "accuracy=1", "--metric", "loss"], "reaching a target"),
         (["sweep", "RECIPE", "optimizer.lr=1", "--table", "t.xls"], "can't be written to `t.xls`"),
     ],
 )
@@ -89,7 +89,7 @@ def test_an_interrupted_sweep_goes_on_and_has_the_same_table(tmp_path):
         process.send_signal(signal.SIGINT)
         _, told = process.communicate(timeout=200)
         assert process.returncode == 130
-    assert "stopped; the same command continues with what is in `runs/trials`\n" in told
+    assert "stopped; the same command continues from the runs in `runs/trials`\n" in told
     assert "Traceback" not in told
     begun = {each.parent for each in TRIALS.glob("*/run.json")}
     assert {run_folder.read(each)["status"] for each in begun} <= {"stopped", "finished"}

@@ -9,7 +9,7 @@ from tests.commands import RECIPES, refusal
     ("words", "message"),
     [
         (("run", "--elastic"), "an elastic run needs real processes\nhint: --workers 4 --elastic"),
-        (("run", "--workers", 3, "--respawn"), "--respawn is for elastic runs\nhint: "),
+        (("run", "--workers", 3, "--respawn"), "--respawn applies only to elastic runs\nhint: "),
         (("run", "--workers", 4, "--elastic", "--minimum", 2), "it must be more than half"),
     ],
 )

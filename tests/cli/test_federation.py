@@ -120,7 +120,7 @@ def test_renew_prints_how_to_replace_bundles_with_the_old_address(monkeypatch, c
         ),
         (
             ("status",),
-            "name the run's folder or, on another machine, the operator's bundle\nhint: quorate federation status",
+            "give either the run folder or, on another machine, the operator's bundle\nhint: quorate federation status",
         ),
         (("status", "{folder}"), "is not a run folder"),
         (("status", "--operator", "{folder}/operator.json", "--watch", "--json"), "--watch and --json exclude"),

@@ -51,7 +51,7 @@ def test_mistakes_are_explained_before_anything_is_sent(bundles, monkeypatch, ca
     assert "client 0 of this federation is the client with the inputs" in said("predict", bundles / "c0.json")
     assert "is the first server\nhint: neither" in said("predict", bundles / "c1.json", *x)
     assert "are written to an .npz file" in said("predict", bundles / "c0.json", *x, "--out", "p.txt")
-    assert "belong to two participants" in said("predict", bundles / "c0.json", *x, "--model", "run")
+    assert "are for different participants" in said("predict", bundles / "c0.json", *x, "--model", "run")
     assert "is for the model's owner" in said("predict", bundles / "c0.json", *x, "--share-columns")
     assert "there is no file" in said("predict", bundles / "c0.json", "--inputs", bundles / "absent.csv")
     np.save(bundles / "large.npy", np.full((1, 4), 1e9, dtype=np.float32))

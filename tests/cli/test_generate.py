@@ -22,4 +22,4 @@ def test_prompts_are_continued_without_the_texts_of_the_training(monkeypatch, ca
 
 def test_a_model_of_something_else_writes_nothing(monkeypatch, capsys, tmp_path):
     run = quorate.run("first_run", program={"name": "synchronous_sgd", "steps": 2}, out=tmp_path / "run").folder
-    assert "trained `digits`, which writes no texts" in refusal(monkeypatch, capsys, "generate", run, "Once")
+    assert "trained `digits`, which does not generate text" in refusal(monkeypatch, capsys, "generate", run, "Once")

@@ -69,7 +69,7 @@ made, path, flat = model(), "data.csv", (torch.ones(40, 2), torch.ones(40))
         (
             {"loss": "cross_entropy", "train": "flat", "test": "flat"},
             1,
-            "but got Float hint: classes are whole numbers: `y.long()`",
+            "but got Float hint: class labels must be integers: `y.long()`",
         ),
         ({"train": "absent"}, 0, "not known, as the task can't be loaded: task `script` failed: FileNotFoundError:"),
     ],

@@ -22,7 +22,7 @@ def test_processes_of_this_machine_are_measured(monkeypatch, capsys, tmp_path):
     out.write_text("# by hand")
     assert call(monkeypatch, "measure", recipe, "--workers", 2, "--out", out, "--json") == 0
     printed = capsys.readouterr()
-    assert f"written: {out}; the file that was there is `{out}.old`" in printed.err
+    assert f"written: {out}; the previous file was kept as `{out}.old`" in printed.err
     assert Path(f"{out}.old").read_text() == "# by hand"
     machines, cluster = result(printed.out)["machines"], load_cluster(out, 2)
     assert len(machines) == 2
@@ -42,7 +42,8 @@ def test_ranks_of_torchrun_write_one_file(tmp_path):
 def test_mistakes_are_refused_before_any_process_starts(refused, tmp_path):
     recipe = write_recipe(tmp_path)
     assert refused("measure", recipe) == (
-        "which machines?\nhint: --workers 4 for processes of this one, or torchrun on each machine"
+        "no machines to measure were given\nhint: --workers 4 to measure processes on this machine, or start torchrun"
+        " on each machine"
     )
     assert refused("measure", "first_rnu", "--workers", 2) == (
         "there is no recipe `first_rnu`\nhint: did you mean `first_run`?"

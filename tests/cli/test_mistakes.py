@@ -139,7 +139,7 @@ def test_torchrun_decides_how_many_workers_there_are(flag, refused, monkeypatch,
     for name, value in {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}.items():
         monkeypatch.setenv(name, value)
     assert refused("run", write_recipe(tmp_path), flag, 4) == (
-        "started by torchrun, a run has torchrun's workers\nhint: leave out --simulate and --workers"
+        "under torchrun, the number of workers is set by torchrun\nhint: leave out --simulate and --workers"
     )
 
 

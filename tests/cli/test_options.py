@@ -37,7 +37,7 @@ def test_the_user_is_told_the_time_since_the_command_began(monkeypatch, capsys):
         print_result(RESULT, FACTS, False)
         print_result(RESULT, FACTS, False, again=True)
     out = capsys.readouterr().out
-    assert out.count("MB sent, 7.5 s of this machine\n") == out.count("MB sent, 2.0 s of training\n") == 1
+    assert out.count("MB sent, 7.5 s wall time\n") == out.count("MB sent, 2.0 s of training\n") == 1
 
 
 def test_a_task_without_accuracy_has_none_told(capsys):
@@ -75,5 +75,5 @@ def test_a_note_says_when_the_variable_replaces_the_data_of_a_run(
         print(data.name)
 
     app([".", *words], standalone_mode=False)
-    note = f"QUORATE_DATA replaces the run's data folder by `{tmp_path / 'shared'}`; to keep it, add --data own\n"
+    note = f"QUORATE_DATA replaces the run's data folder with `{tmp_path / 'shared'}`; to keep it, add --data own\n"
     assert capsys.readouterr() == ("other\n" if words else "shared\n", note * is_said)

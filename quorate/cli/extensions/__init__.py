@@ -1,4 +1,4 @@
-"""What a flag adds to a general command: a file of the flag's name, with a function of that name."""
+"""Extensions that a flag adds to a general command: a file named after the flag, with a function of that name."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from quorate.core import registry
 
 
 def extension(flag: str) -> Any:
-    """Return the function that carries out a flag."""
+    """Return the function that implements a flag."""
     return registry.named(__name__, flag)

@@ -18,7 +18,7 @@ _PARTS = 1000  # of the progress bar of an audit
 
 
 def leakage(folders: Sequence[Path], data: Path | None, fresh: bool = False) -> list[Leakage]:
-    """Audit runs, and print what they reveal."""
+    """Run a leakage audit on each run, and print what it reveals about its training data."""
     err_console.print(f"audits in `{AUDITS}`", markup=False)
     found, records = [], [load(each) for each in folders]
     try:

@@ -18,7 +18,7 @@ from quorate.core.units import size
 from quorate.runs.final_model import Final
 from quorate.serving.prediction_protocols import PredictionProtocol
 
-_ANNOUNCED_BYTES = 10**9  # from which on a simulation takes long enough to say so first
+_ANNOUNCED_BYTES = 10**9  # above this traffic, warn first that the simulation will be slow
 
 
 def private(
@@ -29,7 +29,7 @@ def private(
     as_json: bool,
     protocol: PredictionProtocol | None = None,
 ) -> None:
-    """Print classes as `predict` does, and what it costs that nobody else learns them.
+    """Print the predicted classes like `predict`, using a simulated private protocol, and report its cost.
 
     Args:
         protocol: The protocol to simulate; None: two parties, unless cluster, model or inputs call for three.
@@ -71,7 +71,9 @@ def private(
     if y is not None and y.shape == found.classes.shape:
         measures["accuracy"] = float((found.classes == y).double().mean())
     text = ", ".join(f"{name} {value:.4f}" for name, value in measures.items())
-    err_console.print(f"{text}, on {len(x)} samples; agreement with the model itself", markup=False)
+    err_console.print(
+        f"{text}, on {len(x)} samples; agreement is with the model's non-private predictions", markup=False
+    )
     for line in found.summary():
         err_console.print(line, markup=False)
     table = prediction_files.as_table(rows, list(found.classes)) if rows is not None and rows.is_table else None
@@ -92,7 +94,7 @@ def private(
 
 
 def _note_unused_settings(cluster: Cluster) -> None:
-    """Name the settings of a cluster file that have no effect on a private prediction."""
+    """Print a note for each setting of the cluster file that has no effect on a private prediction."""
     has_speed = "seconds_per_sample" in cluster.model_fields_set and cluster.seconds_per_sample != "measured"
     if has_speed or any(each.seconds_per_sample is not None for each in cluster.node):
         err_console.print("the cluster's `seconds_per_sample` is not used: computing is timed on this machine")
@@ -103,7 +105,7 @@ def _note_unused_settings(cluster: Cluster) -> None:
 def _choose_protocol(
     final: Final, x: Tensor, machines: Cluster | None, asked: PredictionProtocol | None
 ) -> PredictionProtocol:
-    """Return the protocol to simulate. Say so if it is not the default, or if the simulation will take long."""
+    """Return the protocol to simulate. Print a note if it is not the default, or if the simulation will be slow."""
     from quorate.privacy.private_prediction.protocol import require_inputs
     from quorate.serving.private import simulation
 
