@@ -21,13 +21,13 @@ from quorate.core.trees import Tree
 
 @dataclass(frozen=True)
 class Request:
-    """What the server sends to the selected clients.
+    """The message that the server sends to the selected clients.
 
     Args:
-        round: counted from 0; of an asynchronous server, the version of its model.
+        round: round number, from 0; for an asynchronous server, the version of its model.
         tensors: the broadcast: encoded tensors by name, the same for all clients of a round.
-        numbers: e.g. `factor`, of the learning rate.
-        kind: "train", or another one that clients support (`quorate/federated/client.py`).
+        numbers: scalar values by name, e.g. the learning rate's `factor`.
+        kind: "train", or another kind of request that clients support (`quorate/federated/client.py`).
     """
 
     round: int
@@ -42,7 +42,7 @@ class Request:
 
 
 class Reply(Protocol):
-    """A client's reply to a request; a real server keeps its tensors on the disk, and loads them when they are read."""
+    """A client's reply to a request. A real server keeps its tensors on disk, and loads them on access."""
 
     @property
     def client(self) -> int:
@@ -50,15 +50,15 @@ class Reply(Protocol):
 
     @property
     def round(self) -> int:
-        """Of the request."""
+        """The round of the request."""
 
     @property
     def kind(self) -> str:
-        """Of the request."""
+        """The kind of the request."""
 
     @property
     def numbers(self) -> Mapping[str, float]:
-        """The client's number of `samples`, its local `steps`, their mean `loss`, and others of the algorithm."""
+        """The client's number of `samples`, its local `steps`, their mean `loss`, and the algorithm's own values."""
 
     def message(self, name: str) -> Message:
         """Return an encoded update by its name."""
@@ -90,8 +90,8 @@ class ClientFailure:
 
     Args:
         why: the reason, for `rounds.jsonl`.
-        malicious: no correct client can have sent its message.
-        sent_nothing: the client itself has reported an error, in place of a reply.
+        malicious: whether the message is one that no correct client could have sent.
+        sent_nothing: whether the client itself reported an error instead of replying.
     """
 
     client: int
@@ -123,14 +123,16 @@ class Server(Protocol):
         """Return the clients that can be selected now, ascending: connected, available, and without a request."""
 
     def gone(self) -> Collection[int]:
-        """Return the clients for which nobody needs to wait: excluded, rejected or ended ones, and those that have been
-        disconnected for longer than the settings allow. They may come back."""
+        """Return the clients that are not worth waiting for, although they may come back.
+
+        These are excluded, rejected or ended clients, and those disconnected for longer than the settings allow.
+        """
 
     def facts(self, client: int) -> Mapping[str, float]:
         """Return what a client has reported about itself: `samples`, `memory` (bytes), ...; {} before it connects."""
 
     async def arrivals(self, until: float) -> bool:
-        """Wait until other clients are present than now; False if `until` (seconds of `now`) passes first."""
+        """Wait until the set of present clients changes; return False if the time `until` (see `now`) passes first."""
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
         """Send a request to clients, without waiting for their replies.
@@ -154,7 +156,7 @@ class Server(Protocol):
         """
 
     def leave_out(self, reply: Reply, why: str) -> None:
-        """Record that the next commit's model lacks the update of an accepted reply, and why."""
+        """Record that the update of an accepted reply is left out of the next committed model, and why."""
 
     def request(self, reply: Reply) -> Request | None:
         """Return the request of a reply that is neither accepted nor rejected; None if it was lost in a crash."""
@@ -166,22 +168,22 @@ class Server(Protocol):
         """Cancel a round's requests to clients: their replies are no longer needed."""
 
     def asked(self, round: int) -> Sequence[int]:
-        """Return the clients selected in a round that is not committed; not empty only where a run is resumed."""
+        """Return the clients already selected in an uncommitted round; empty unless the run was resumed."""
 
     def accepted(self) -> Sequence[Reply]:
-        """Return accepted replies that no commit has used; not empty only where a run is resumed."""
+        """Return the accepted replies that no commit has used yet; empty unless the run was resumed."""
 
     def acknowledge(self, reply: Reply) -> None:
-        """Notify a client that its reply was received, and keep nothing of it; for requests that belong to no round."""
+        """Notify a client that its reply was received, without storing the reply; for requests outside any round."""
 
     def note(self, name: str, text: str) -> None:
-        """Store a short text; it survives a crash once this returns."""
+        """Durably store a short text under `name`; it survives a crash once this call returns."""
 
     def noted(self, name: str) -> str | None:
-        """Return a text that was stored; None if there is none."""
+        """Return the text that `note` stored under `name`, or None."""
 
     def forget(self, round: int) -> None:
-        """Discard the requests and replies of a round that begins anew, so that its clients can be selected again."""
+        """Discard the requests and replies of a round that is restarted, so that its clients can be selected again."""
 
     def restore(self, state: Tree) -> tuple[int, Tree]:
         """Return (completed rounds, state): 0 and the given state, or those of the last commit of a resumed run."""
@@ -195,18 +197,20 @@ class Server(Protocol):
         metrics: Mapping[str, float] | None = None,
         weights: Sequence[float] | None = None,
     ) -> None:
-        """Complete a round atomically: keep the state, and delete the accepted replies that it contains.
+        """Complete a round atomically: save the state, and delete the accepted replies that went into it.
 
-        The state survives a crash before anything is recorded or sent of it.
+        The state is made durable before any of it is recorded or sent.
 
         Args:
             round: number of completed rounds, from 1.
             loss: mean training loss of the clients.
-            state: of the server; its `parameters` (d,) are evaluated.
+            state: the server's state; its `parameters` (d,) are evaluated.
             used: replies that were aggregated.
-            metrics: further numbers to record.
-            weights: of each reply in `used`, not normalised; None: unknown.
+            metrics: additional metrics to record.
+            weights: unnormalised weight of each reply in `used`; None: unknown.
         """
 
     def should_checkpoint(self, round: int) -> bool:
-        """Return whether the state is kept after so many completed rounds; a real server keeps every one."""
+        """Return whether the state is saved after `round` completed rounds; a real server saves it after every
+        round.
+        """

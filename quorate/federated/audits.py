@@ -37,18 +37,18 @@ if TYPE_CHECKING:
     from quorate.federated.upload_audits import UploadAudits
 
 _AUDITABLE = tuple(f"quorate.privacy.secure_aggregation.{name}" for name in ("key_holders", "pairwise"))
-_EXACT = ("samples", "steps")  # numbers of a reply that no rounding changes
+_EXACT = ("samples", "steps")  # reply values that rounding errors can't affect
 _PLACES = (("model.0.weight", torch.Size([2, 2]), 0), ("model.1.weight", torch.Size([2, 2]), 4))
 _SMALL = Layout(_PLACES, 8, torch.float32)  # a model to try algorithms on, before that of the recipe is loaded
 
 
 @dataclass(frozen=True)
 class Auditor:
-    """Recomputes replies.
+    """Recomputes client replies to detect forgeries.
 
     Args:
-        clients: of the recipe, without an attack.
-        shards: (n,) positions of each client's samples in the training data.
+        clients: the recipe's client function, without any attack.
+        shards: (n,) indices of each client's samples in the training data.
         tolerance: 0: a reply must equal the recomputed one bit by bit; else the largest relative error of an update, to
             which the rounding error of the parameters in every step is added.
     """
@@ -58,7 +58,7 @@ class Auditor:
     tolerance: float = 0.0
 
     def find_forgery(self, reply: Reply, request: Request) -> str | None:
-        """Return how a reply differs from the recomputed reply to the same request; None if it does not.
+        """Recompute the reply to `request`, and describe how the given reply differs from it; None if they match.
 
         Raises:
             QuorateError: if it can't be recomputed.
@@ -75,7 +75,7 @@ class Auditor:
         return None
 
     def _relative_error(self, name: str, reply: Reply, recomputed: InMemoryReply, request: Request) -> float:
-        """Return the distance of an update from the recomputed one over the length of that; 0 within the tolerance."""
+        """Return the relative L2 error of an update against the recomputed update; 0 if it is within the tolerance."""
         messages = reply.message(name), recomputed.message(name)
         if len(messages[0]) == len(messages[1]) and all(map(torch.equal, *messages)):
             return 0.0
@@ -95,11 +95,11 @@ class Auditor:
 
 @dataclass
 class Audits:
-    """Draws the replies that are audited.
+    """Randomly selects replies, and audits them.
 
     Args:
-        share: of the replies, in [0, 1].
-        done: number of audits since that was set to 0.
+        share: fraction of the replies that are audited, in [0, 1].
+        done: number of audits since this counter was last reset.
     """
 
     server: Server
@@ -120,11 +120,11 @@ class Audits:
 
 
 def audits_of(server: Server, clients: Client, share: float, tolerance: float) -> Audits | None:
-    """Return the audits of a run; None if there are none.
+    """Create the server-side audits of a run; None if `share` is 0.
 
     Args:
-        clients: of the recipe.
-        share: of the replies that is audited.
+        clients: the recipe's client function.
+        share: fraction of the replies that are audited.
 
     Raises:
         QuorateError: if this server can't recompute replies.
@@ -164,7 +164,8 @@ def make_upload_audits(server: Server, clients: Client, share: float, secure: Se
     require_stateless(clients.algorithm, clients.uplink, training.layout, training.initial(), clients.settings)
     if training.layout.buffers and training.task.buffers.name == "local" and training.task.early_stopping.metric:
         raise RecipeError(
-            "`audits` can't recompute what clients measure for [early_stopping] with running statistics of their own",
+            "`audits` can't recompute the clients' [early_stopping] metric if clients keep their own running"
+            " statistics",
             "leave out [early_stopping], or [buffers]",
         )
     audits = UploadAudits(server, auditors, share)
@@ -173,14 +174,14 @@ def make_upload_audits(server: Server, clients: Client, share: float, secure: Se
 
 
 def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int | None = None) -> None:
-    """Refuse settings under which replies can't be recomputed.
+    """Reject settings under which audits can't recompute replies.
 
     Args:
-        exchange: of the clients' updates, if that is known.
+        exchange: the exchange for the clients' updates, if known.
         size: The number of clients, if that is known.
 
     Raises:
-        RecipeError: with the nearest setting that works.
+        RecipeError: if audits are impossible; the hint names the closest setting that works.
     """
     privacy = privacy_of(exchange)
     if privacy is not None and privacy.settings.auditors:
@@ -242,10 +243,10 @@ def assign_auditors(auditors: Sequence[AuditorSettings], size: int) -> list[Audi
 
 
 def require_sent_forgeries(exchange: Exchange) -> None:
-    """Refuse an attack whose forged updates are injected where the server aggregates, after any audit.
+    """Reject an attack that injects its forged updates at aggregation time, where no audit can see them.
 
     Raises:
-        RecipeError: with the settings by which clients send them.
+        RecipeError: if so; the hint names the settings that make clients send the forged updates.
     """
     if exchange.injects_at_aggregation and exchange.adversary is not None and exchange.adversary.forges:
         uncoded = "" if isinstance(exchange.codec, Identity) else ", and leave out [[codec]]"
@@ -256,7 +257,7 @@ def require_sent_forgeries(exchange: Exchange) -> None:
 
 
 def planned_audits(audits: float, replies: int) -> tuple[tuple[str, str], ...]:
-    """Return the lines of `quorate check` on a number of audits among the replies of a round."""
+    """Return the `quorate check` lines that describe auditing `audits` of a round's `replies` replies."""
     if not audits:
         return ()
     share = min(1.0, audits / replies)
@@ -266,7 +267,7 @@ def planned_audits(audits: float, replies: int) -> tuple[tuple[str, str], ...]:
 
 
 def require_data(training: Training, size: int) -> None:
-    """Refuse audits without the clients' samples.
+    """Reject audits if the server does not have the clients' samples.
 
     Raises:
         RunError: if the training data is not divided among `size` clients.
@@ -282,10 +283,10 @@ def require_data(training: Training, size: int) -> None:
 def require_stateless(
     algorithm: Algorithm, uplink: Exchange, layout: Layout, parameters: Tensor, settings: LocalSettings
 ) -> None:
-    """Refuse clients with a state that only they know: a single round of theirs can't be recomputed.
+    """Reject algorithms and codecs that keep client-side state, since a single round could not be recomputed.
 
     Args:
-        parameters: (d,), of the model.
+        parameters: (d,) the model's parameters.
 
     Raises:
         RecipeError: naming the algorithm or codec that has the state.

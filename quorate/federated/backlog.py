@@ -1,4 +1,4 @@
-"""What a server has received while it computed a secure sum, and has not yet passed on to its program."""
+"""Replies that a server received while computing a secure sum, and has not yet passed to its program."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ class Backlog:
 
     Args:
         replies: replies and failures that the program has yet to receive, in the order of their arrival.
-        settled: whether a reply was accepted, by client and round, if that is decided already.
-        uncertain: a sum was lost, maybe because key holders have lost their keys.
-        restored: a checkpoint has restored the backlog and all requests in flight, so that none has to be sent again.
+        settled: whether each already decided reply was accepted, by (client, round).
+        uncertain: whether a sum was lost, possibly because key holders have lost their keys.
+        restored: whether a checkpoint has restored the backlog and all requests in flight, so that none has to be
+            resent.
     """
 
     replies: deque[Reply | ClientFailure] = field(default_factory=deque)
@@ -34,5 +35,5 @@ class KeepsBacklog(Protocol):
 
 
 def backlog_of(server: Server) -> Backlog:
-    """Return the backlog that a server keeps, or else a new one."""
+    """Return the server's backlog, or a new empty one if the server does not keep one."""
     return server.backlog if isinstance(server, KeepsBacklog) else Backlog()

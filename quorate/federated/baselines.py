@@ -17,7 +17,7 @@ from quorate.training.lr_schedules import LearningRate
 LocalView = Callable[[int, int, Tensor, Mapping[str, float]], Local]
 """Returns a client's view of a round, given client, round, shard and numbers; see `Client.local`."""
 SEGMENTS = 20
-"""The training on pooled data has at most so many segments; the optimizer's state is reset in each, as in a round."""
+"""Maximum number of segments of the training on pooled data; the optimizer state is reset in each, as in a round."""
 
 
 def train_locally(
@@ -31,12 +31,12 @@ def train_locally(
     """Train each client on its own samples only, from the initial parameters.
 
     Args:
-        local: plans local work.
-        learning_rate: by round; the repetitions are spread evenly over the rounds.
-        clients: numbers, and (n,) positions of their samples.
+        local: function that returns a client's view of a round, which plans its local work.
+        learning_rate: learning-rate schedule by round; the repetitions are spread evenly over the rounds.
+        clients: each client's number, and the (n,) indices of its samples.
         times: repetitions of a round's local epochs.
-        rounds: of the federation.
-        train: carries out local work.
+        rounds: number of rounds of the federated run.
+        train: function that executes local work.
 
     Returns:
         Per client its parameters (d,), or the error that ended its training.
@@ -77,17 +77,17 @@ def train_centrally(
     first: int = 0,
     keep: Callable[[int, Tensor], None] = lambda segment, parameters: None,
 ) -> Tensor:
-    """Train on the data of all clients in one place, with as many per-sample gradients as the federation.
+    """Train on the pooled data of all clients, with as many per-sample gradients as the federated run.
 
     Args:
-        local: of all clients' samples together.
-        learning_rate: by round; the segments are spread evenly over the rounds.
-        parameters: (d,), after the first segments.
-        samples: number of per-sample gradients in all.
-        rounds: of the federation.
-        train: carries out local work.
+        local: a client's view of a round whose shard is all clients' samples together.
+        learning_rate: learning-rate schedule by round; the segments are spread evenly over the rounds.
+        parameters: (d,) parameters after the segments that are already complete.
+        samples: total number of per-sample gradients.
+        rounds: number of rounds of the federated run.
+        train: function that executes local work.
         first: number of completed segments.
-        keep: is called with the number of completed segments, and the parameters.
+        keep: callback that receives the number of completed segments and the parameters.
 
     Returns:
         The parameters (d,).

@@ -1,8 +1,8 @@
-"""How the batch of a step is divided among clients of unknown speed, which come and go.
+"""Divide the batch of a step among clients of unknown speed that may join and leave.
 
-Each client is asked for as many samples as it computes, by its measured speed, until the step is expected to end. So
-all reply at about the same time, and neither a faster nor a slower one waits for long. Where samples are missing then,
-because a client was lost or has become slower, the others compute them.
+Each client is asked for as many samples as it can compute, at its measured speed, before the step is expected to end.
+All clients therefore reply at about the same time, and none waits for long. If samples are still missing because a
+client was lost or has slowed down, the other clients compute them.
 """
 
 from __future__ import annotations
@@ -16,23 +16,24 @@ from torch import Tensor
 
 from quorate.core.trees import Tree, leaf
 
-_RESERVE = 1.02  # samples that are asked for, per sample of the batch: no step waits for the very last reply
+_RESERVE = 1.02  # over-request factor, so that no step waits for the very last reply
 _WORTH = 0.15  # share of a step for which a client waits rather than compute a few samples
 _OVERDUE = 1.25  # times the expected duration after which a reply is not counted on any more
-_MEMORY = 0.7  # weight of what was measured before the last reply
-_FASTEST = 4.0  # times the mean speed, overhead included, that a client is believed to compute
-_GROWTH = 4.0  # times the samples of its usual request that a client is asked for: its speed may be misjudged
+_MEMORY = 0.7  # decay factor of earlier measurements
+_FASTEST = 4.0  # cap on a client's estimated rate, as a multiple of its mean speed including overhead
+_GROWTH = 4.0  # cap on a request, as a multiple of the client's usual one: its speed may be misjudged
 
 
 @dataclass
 class _Measured:
-    """The speed of a client: a request for n samples takes `overhead + n / rate` seconds.
+    """A linear model of a client's speed: a request for n samples takes `overhead + n / rate` seconds.
 
-    The line goes through the mean of its last requests, and through its last small one.
+    The line passes through the mean of the client's recent requests, and through its last small request.
 
     Args:
-        samples: of its requests, added up, with less weight for earlier ones; so are `seconds`, and their `number`.
-        few: samples of the last small request, which took `few_seconds`.
+        samples: exponentially decayed sum of the requests' sample counts; `seconds` and `number` are the same for their
+            durations and their count.
+        few: sample count of the last small request, which took `few_seconds`.
     """
 
     samples: float
@@ -42,7 +43,7 @@ class _Measured:
     few_seconds: float
 
     def add(self, samples: float, seconds: float) -> None:
-        """Take note of another request."""
+        """Update the estimate with a request for `samples` samples that took `seconds`."""
         self.samples = _MEMORY * self.samples + samples
         self.seconds = _MEMORY * self.seconds + seconds
         self.number = _MEMORY * self.number + 1
@@ -58,12 +59,12 @@ class _Measured:
 
     @property
     def overhead(self) -> float:
-        """Seconds for transfers."""
+        """Fixed seconds per request, spent on transfers."""
         return max(0.0, (self.seconds - self.samples / self.rate) / self.number)
 
     @property
     def most(self) -> int:
-        """Samples of its next request, at most."""
+        """Maximum number of samples for the client's next request."""
         return math.ceil(_GROWTH * self.samples / self.number)
 
     def duration(self, samples: float) -> float:
@@ -76,9 +77,9 @@ class BatchShares:
 
     Args:
         size: number of clients, present or not.
-        batch: samples of a step, of all clients together; a request has as many at most.
+        batch: samples per step across all clients; also the maximum for one request.
         micro_batch: samples of a client's first request.
-        smallest: samples of a request, at least.
+        smallest: minimum number of samples per request.
     """
 
     def __init__(self, size: int, batch: int, micro_batch: int, smallest: int = 1) -> None:
@@ -89,7 +90,7 @@ class BatchShares:
         self._idle: dict[int, float] = {}
         self._ends, self._length = -math.inf, 0.0
         self.waited = self.worked = 0.0
-        """Seconds that clients were without and with a request, added up, since these were set to 0."""
+        """Total seconds that clients were idle (`waited`) and busy (`worked`) since the last reset."""
 
     @property
     def working(self) -> int:
@@ -97,16 +98,16 @@ class BatchShares:
         return len(self._since)
 
     def begin(self, free: Collection[int]) -> None:
-        """Begin a step, with some clients that are free; others without a request have left."""
+        """Start a step with the given idle clients; any other client without a request is assumed to have left."""
         self._ends = -math.inf
         for client in self._idle.keys() - set(free):
             del self._idle[client]
 
     def divide(self, free: Collection[int], held: float, now: float) -> dict[int, int]:
-        """Return the number of samples for free clients; those without one wait for the end of the step.
+        """Return how many samples to request from each idle client; clients that are left out wait for the next step.
 
         Args:
-            held: samples of the step that are there already.
+            held: number of samples already received in this step.
         """
         known = {client: self._measured[client] for client in free if client in self._measured}
         counts = {client: self._micro for client in free if client not in known}
@@ -126,10 +127,10 @@ class BatchShares:
         return counts
 
     def _seconds_for(self, samples: float, free: list[_Measured], newcomers: int, now: float) -> float:
-        """Return how long free clients take for some samples, if those that have a request help them afterwards.
+        """Estimate the seconds that idle clients need for `samples` samples, if busy clients join in once they finish.
 
         Args:
-            newcomers: number of free clients that are not measured; these are taken for average ones.
+            newcomers: number of idle clients whose speed is not measured yet; they are assumed to be average.
         """
         working = [(self._rest(each, now), self._measured[each]) for each in self._since if each in self._measured]
         begins = [(each.overhead, each.rate) for each in free]
@@ -146,18 +147,20 @@ class BatchShares:
         return samples / total
 
     def _rest(self, client: int, now: float) -> float:
-        """Return the seconds until a reply is expected; as many as it should have taken, if it is overdue."""
+        """Return the seconds until a client's reply is expected; if it is overdue, the request's full expected
+        duration.
+        """
         usual = self._measured[client].duration(self._asked[client])
         return usual if self._due(client) <= now else max(0.0, self._since[client] + usual - now)
 
     def _due(self, client: int) -> float:
-        """Return until when a reply is counted on."""
+        """Return the time after which a client's reply counts as overdue; -inf if its speed is not measured yet."""
         if client not in self._measured:
             return -math.inf
         return self._since[client] + _OVERDUE * self._measured[client].duration(self._asked[client])
 
     def next_due(self, now: float) -> float:
-        """Return when the next reply becomes overdue, so that others may have to replace it; inf for never."""
+        """Return the time at which the next reply becomes overdue and may have to be reassigned; inf for never."""
         return min((due for client in self._since if (due := self._due(client)) > now), default=math.inf)
 
     def sent(self, client: int, samples: int, now: float) -> None:
@@ -166,7 +169,7 @@ class BatchShares:
         self.waited += now - self._idle.pop(client, now)
 
     def replied(self, client: int, now: float, failed: bool = False) -> None:
-        """Record that a client has no request any more."""
+        """Record that a client's request has ended, and update the client's speed estimate unless it failed."""
         since, samples = self._since.pop(client, now), self._asked.pop(client, 0)
         if failed:
             return
@@ -180,7 +183,7 @@ class BatchShares:
             self._measured[client] = _Measured(samples, now - since, 1.0, samples, now - since)
 
     def forget(self, client: int) -> None:
-        """Forget the speed of a client, whose number another one has got."""
+        """Forget a client's speed and request, because its number was reassigned to another client."""
         for each in (self._measured, self._since, self._asked, self._idle):
             each.pop(client, None)
 
@@ -206,11 +209,12 @@ class BatchShares:
             each |= {client: value for client, value in enumerate(values) if not math.isnan(value)}
 
     def _parts(self) -> dict[str, dict[int, float]]:
+        """Return the per-client dictionaries of request times, request sizes and idle times, by checkpoint key."""
         return {"since": self._since, "asked": self._asked, "idle": self._idle}
 
 
 def _to_tensor(values: dict[int, float], size: int) -> Tensor:
-    """Return (size,), NaN for clients without a value."""
+    """Convert per-client values to a (size,) tensor, with NaN for clients without a value."""
     held = torch.full((size,), math.nan, dtype=torch.float64)
     held[list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
     return held

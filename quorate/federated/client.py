@@ -68,9 +68,9 @@ if TYPE_CHECKING:
     from quorate.tasks.records import Schema
 
 BUFFERS = "buffers"
-"""Where a client's memory holds its own running statistics."""
-_OWN_STATE = "own_state"  # where it holds the state of the user's training function
-_FOLD = "fold"  # where it names the training of a validation to which it belongs
+"""Key under which a client's memory holds its own running statistics."""
+_OWN_STATE = "own_state"  # memory key of the state of the user's training function
+_FOLD = "fold"  # memory key of the cross-validation fold that the memory belongs to
 _NO_SAMPLES = torch.empty(0, dtype=torch.int64)
 
 
@@ -78,10 +78,10 @@ class ClientTask(NamedTuple):
     """A client, and the request that it has received.
 
     Args:
-        client: its number.
-        memory: the client's.
-        request: the server's.
-        shard: (n,), positions of the client's samples in the training data.
+        client: the client's number.
+        memory: the client's persistent state.
+        request: the server's request.
+        shard: (n,) indices of the client's samples in the training data.
     """
 
     client: int
@@ -100,19 +100,19 @@ class Client:
 
     Args:
         training: the task's model and data; a real client has only its own data.
-        algorithm: determines local training and updates.
-        settings: of the local training.
+        algorithm: the federated algorithm, which determines local training and updates.
+        settings: settings of the local training.
         uplink: codecs of the clients' updates, and their aggregator.
         downlink: codecs of the broadcast.
         size: number of clients.
         learning_rate: factor of the learning rate by round, for local training without the federation; in a round the
             request holds it.
-        held_out: share of a client's samples that is excluded from training, and used to test the client's model.
+        held_out: fraction of a client's samples that is excluded from training, and used to test the client's model.
         participants: the clients' identities in secure aggregation; None: simulated ones.
-        replicated: each client has all training data, whatever its shard.
-        withholds_loss: an update says nothing about the training loss.
-        withholds_measures: an update says nothing about the quality of the model that the client has received.
-        openings: attaches to each protected update what the client's auditor needs; None: there are no such audits.
+        replicated: whether each client has all training data, regardless of its shard.
+        withholds_loss: whether replies omit the training loss.
+        withholds_measures: whether replies omit metrics of the model that the client has received.
+        openings: attaches the data that the client's auditor needs to each protected update; None: no such audits.
         rounds: The recipe's number of rounds, which limits the uploads of encrypted proofs.
         program: The settings of the recipe's program by name, which decide its statistics; None: there are none.
         study: The recipe's [study].
@@ -144,7 +144,7 @@ class Client:
 
     @property
     def trains(self) -> bool:
-        """Whether the recipe's clients train; if not, they refuse every request to do so."""
+        """Whether the recipe's clients train; if not, they refuse every training request."""
         return self.program is None or trains_model(self.program)
 
     @cached_property
@@ -180,14 +180,14 @@ class Client:
         return FoldRows(self.training, self.schema, self.study.folds)
 
     def _find_fold(self, numbers: Mapping[str, float]) -> Fold | None:
-        """Return the training of a validation to which a request with these numbers belongs; see `read_fold`."""
+        """Return the cross-validation fold that a request with these `numbers` belongs to, if any; see `read_fold`."""
         return read_fold(numbers, self.study, self.size)
 
     def _enter_training(self, task: ClientTask) -> ClientTask:
-        """Return a request to train with the memory of its own training, which is empty when a fold begins.
+        """Return the task unchanged, or with empty memory if its request starts a different cross-validation fold.
 
         Raises:
-            Refused: If too few of the client's samples are in this training.
+            Refused: If the client has too few samples to train on in this fold.
         """
         fold = self._find_fold(task.request.numbers)
         if fold is not None:
@@ -198,10 +198,10 @@ class Client:
         return task if known == ({} if fold is None else fold.numbers) else task._replace(memory={})
 
     def require_known(self, kind: str) -> None:
-        """Refuse a kind of request that belongs to a training, if the recipe has none.
+        """Reject training-related kinds of request if the recipe does not train a model.
 
         Raises:
-            RunError: With the kind.
+            RunError: If the kind is not allowed; the message names it.
         """
         if not (self.trains or kind == "evaluate" or is_of_study(kind)):
             raise RunError(f"the server sends a request `{kind[:100]}`, but this client's recipe has no training")
@@ -213,6 +213,7 @@ class Client:
 
     @cached_property
     def _participant(self) -> Participants:
+        """Function that returns a client's identity in secure aggregation, given the client and the round."""
         return self.simulated_secrets.participant if self.participants is None else self.participants
 
     @cached_property
@@ -225,12 +226,12 @@ class Client:
 
     @cached_property
     def evaluator(self) -> ClientEvaluator:
-        """Measures models on the clients' own test data."""
+        """The evaluator that measures models on the clients' own test data."""
         return ClientEvaluator(self.training, self.held_out)
 
     @cached_property
     def _validator(self) -> ClientEvaluator:
-        """Measures models for early stopping; the task's own validation data take the place of the test data."""
+        """The evaluator for early stopping; it uses the task's validation data, if any, instead of the test data."""
         task = self.training.task
         is_other = task.early_stopping.metric == "loss" and self.evaluator.name != "loss"
         if task.validation is None and not is_other:
@@ -241,14 +242,16 @@ class Client:
         return ClientEvaluator(training, self.held_out if task.validation is None else 0.0)
 
     def find_selection_data(self, client: int, shard: Tensor) -> ClientTestData:
-        """Return the samples on which a client measures for early stopping: validation data, or else test data."""
+        """Return the samples on which a client computes the early-stopping metric: validation data, or else test
+        data.
+        """
         if self.training.task.early_stopping.validation is None:
             return self._validator.own(client, shard)
         return ClientTestData("held out", self._split(client, shard)[1])
 
     @cached_property
     def _measures(self) -> bool:
-        """Whether clients measure the model of each round, since it may end the training."""
+        """Whether clients evaluate each round's model for early stopping."""
         task = self.training.task
         if task.early_stopping.metric is None:
             return False
@@ -256,11 +259,11 @@ class Client:
 
     @cached_property
     def pooled(self) -> PooledMeasure | None:
-        """The measure for early stopping, if each update comes with sums for it."""
+        """The early-stopping metric if it is pooled from sums that accompany each update; otherwise None."""
         return find_pooled_measure(self.training.task)
 
     def _sum_measure(self, task: ClientTask, pooled: PooledMeasure) -> Tensor:
-        """Return the sums for the pooled measure of the model that a client has received."""
+        """Return a client's partial sums for the pooled metric, computed with the model that it has received."""
         own, whole = self.find_selection_data(task.client, task.shard), self.training.task
         data = whole.train if own.how == "held out" else whole.test if whole.validation is None else whole.validation
         positions = torch.arange(len(data)) if own.how == "labels" else own.positions
@@ -270,7 +273,7 @@ class Client:
         return pooled.summarize(self.training.outputs(parameters, data.x[positions]), data.y[positions])
 
     def _measured(self, task: ClientTask) -> dict[str, float]:
-        """Return the measure of the model that a client has received, if it has data for that."""
+        """Return the early-stopping metric of the model that a client has received; {} if it has no data for that."""
         parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
         (value,) = self._validator.values(parameters, [self.find_selection_data(task.client, task.shard)])
         return {} if value is None else {MEASURE: value}
@@ -287,7 +290,7 @@ class Client:
         return result
 
     def train(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
-        """Do the local work of clients one by one: the reference for engines that train many at once."""
+        """Execute the clients' local work sequentially; the reference for engines that train many clients at once."""
         training, results = self.training, list[Trained | QuorateError]()
         for work in works:
             try:
@@ -300,7 +303,7 @@ class Client:
         return results
 
     def _release(self, trained: Trained, work: LocalWork) -> Trained:
-        """Take large trained parameters out of the module, which would keep them in memory until the next round."""
+        """Detach large trained parameters from the module, which would keep them in memory until the next round."""
         initial, gradient = self.training.initial(), self.training.gradient
         if not is_large_update(initial):
             return trained
@@ -334,7 +337,7 @@ class Client:
         return [results[place] for place in range(len(tasks))]
 
     def _take_part_in_study(self, task: ClientTask) -> InMemoryReply:
-        """Answer a query, or help with the masks of its sum."""
+        """Answer a statistics query, or a secure-aggregation request for the masks of its sum."""
         request = task.request
 
         def own() -> Participant:
@@ -347,9 +350,9 @@ class Client:
         return self.statistics.answer(request, site, own, self.on_contribution)
 
     def _protocol(self, task: ClientTask, train: Train) -> Result:
-        """Carry out a request of secure aggregation, which needs no training."""
+        """Handle a request of the secure-aggregation protocol, which needs no training."""
         if self.protected is None:
-            return RunError("the server asks for secure aggregation, which this client's recipe has not")
+            return RunError("the server asks for secure aggregation, which this client's recipe does not use")
         try:
             own = self._participant(task.client, task.request.round)
             if self.openings is not None:
@@ -359,6 +362,7 @@ class Client:
             return error
 
     def _train_round(self, tasks: Sequence[ClientTask], train: Train) -> list[Result]:
+        """Run one training round for many clients, batching their local work, and return their results."""
         broadcasts: dict[tuple[int, int], Mapping[str, Tensor]] = {}
         keys = [(id(task.request.tensors), task.request.round) for task in tasks]
         for key, task in zip(keys, tasks, strict=True):
@@ -377,7 +381,7 @@ class Client:
     def _train_waiting(
         self, tasks: Sequence[ClientTask], running: Sequence[_Running], train: Train
     ) -> Sequence[Trained | QuorateError]:
-        """Carry out the local work that clients wait for; by DP-SGD, if the recipe protects single examples."""
+        """Execute the clients' pending local work, with DP-SGD if the recipe has example-level privacy."""
         works = [(task, each.work) for task, each in zip(tasks, running, strict=True) if each.work is not None]
         privacy = privacy_of(self.uplink)
         if privacy is None or privacy.settings.example_clip_norm is None:
@@ -389,7 +393,7 @@ class Client:
 
     @cached_property
     def _refusal_of_examples(self) -> QuorateError | None:
-        """Why DP-SGD can't protect the examples of this task; None if it can."""
+        """The error that explains why DP-SGD can't protect this task's examples; None if it can."""
         privacy = privacy_of(self.uplink)
         assert privacy is not None
         try:
@@ -443,8 +447,8 @@ class Client:
         """Return a client's view of a round, without the samples that are held out.
 
         Args:
-            shard: (n,), positions of all samples of the client.
-            numbers: of the request.
+            shard: (n,) indices of all samples of the client.
+            numbers: the request's scalar values.
         """
         training, trained_on = self.training, self._trained_on(client, shard, self._find_fold(numbers))
         weights = training.train.sampling_weights
@@ -467,6 +471,7 @@ class Client:
         return torch.arange(self.training.samples)
 
     def _trained_on(self, client: int, shard: Tensor, fold: Fold | None = None) -> Tensor:
+        """Return the indices of the samples that a client trains on, without held-out samples and those of `fold`."""
         positions = self._all_samples if self.replicated else self._split(client, shard)[0]
         if fold == Fold("leave_one_site_out", client):
             return _NO_SAMPLES
@@ -488,8 +493,8 @@ class Client:
         """Return the parameters (d,) that a client uses: the server's, or its own.
 
         Args:
-            parameters: (d,), the server's.
-            memory: the client's.
+            parameters: (d,) the server's parameters.
+            memory: the client's persistent state.
         """
         parameters = self._with_own_buffers(parameters, memory)
         return self.algorithm.personal(parameters, branch(memory, "algorithm"), self.training.layout)
@@ -503,13 +508,13 @@ class Client:
         return dry_run(self._start(task, self.broadcast_templates())).samples
 
     def plan_work(self, task: ClientTask) -> Sequence[LocalWork]:
-        """Return the local trainings that a training request causes; nothing is computed."""
+        """Return the local work that a training request would cause, without computing anything."""
         planned = list[LocalWork]()
         dry_run(self._start(task, self.broadcast_templates()), planned.append)
         return planned
 
     def require_plain_work(self) -> None:
-        """Refuse an algorithm or an attack that changes local steps, which the user's own code takes."""
+        """Reject an algorithm or attack that modifies local steps, since the user's own code takes those steps."""
         adversary, shard = self.uplink.adversary, self._all_samples[:2]
         for client in (0, *(() if adversary is None else adversary.byzantine(adversary.start, self.size))):
             request = Request(0 if adversary is None else adversary.start, {})
@@ -526,7 +531,7 @@ class Client:
         return sum(decoding_seconds(down, length) + encoding_seconds(up, length) for length in lengths)
 
     def _evaluate(self, task: ClientTask, train: Train) -> Result:
-        """Reply with the `value` of the client's model on its own test data, if it has any; the memory stays."""
+        """Reply with the `value` of the client's model on its own test data, if it has any; its memory is unchanged."""
         request, shard = task.request, task.shard
         try:
             broadcast = self.decode_broadcast(request)
@@ -551,17 +556,18 @@ class Client:
 
     @property
     def _own_buffers(self) -> int:
-        """Number of last entries of the parameters that each client keeps for itself: its running statistics."""
+        """Number of trailing parameter elements that each client keeps for itself: its running statistics."""
         return self.training.layout.buffers if self.training.task.buffers.name == "local" else 0
 
     def _with_own_buffers(self, parameters: Tensor, memory: Tree) -> Tensor:
-        """Return the server's parameters (d,) with the running statistics of a client, if it keeps its own."""
+        """Return the server's parameters (d,) with the client's own running statistics substituted, if it keeps any."""
         own = branch(memory, BUFFERS)
         if not own or not self._own_buffers:
             return parameters
         return torch.cat([parameters[: -self._own_buffers], leaf(own, "values")])
 
     def _start(self, task: ClientTask, broadcast: Mapping[str, Tensor]) -> Work:
+        """Create the generator for a client's round: the algorithm's, or the attack's if the client is Byzantine."""
         if "parameters" in broadcast:
             start = self._with_own_buffers(broadcast["parameters"], task.memory)
             broadcast = {**broadcast, "parameters": start}
@@ -573,7 +579,7 @@ class Client:
         return self.algorithm.client(memory, broadcast, local)
 
     def _reply(self, task: ClientTask, done: _Running) -> Result:
-        """Encode the updates of a client that has finished its local work."""
+        """Encode the updates of a client that has finished its local work, and return its new memory and its reply."""
         outcome, client, request = done.outcome, task.client, task.request
         if done.error is not None or outcome is None:
             return done.error or RunError(f"client {client} has trained without a result")
@@ -627,7 +633,7 @@ class Client:
 
 
 class _Running:
-    """A client's generator: the local work that it has yielded, and in the end its outcome, or an error."""
+    """Drives a client's generator, and holds its pending local work and finally its outcome or error."""
 
     def __init__(self, generator: Work, state: Tree) -> None:
         self._generator, self.state = generator, state
@@ -639,7 +645,7 @@ class _Running:
 
     @property
     def loss(self) -> float:
-        """The mean over all local steps."""
+        """The mean loss over all local steps."""
         return self._losses / self.steps if self.steps else 0.0
 
     def resume(self, trained: Trained | QuorateError) -> None:
@@ -653,6 +659,7 @@ class _Running:
         self._advance(trained)
 
     def _advance(self, trained: Trained | None) -> None:
+        """Run the generator to its next yield, and store the work that it yields, its outcome, or its error."""
         try:
             self.work = next(self._generator) if trained is None else self._generator.send(trained)
             if self.state:
@@ -671,15 +678,15 @@ def client_of(
     participants: Participants | None = None,
     study: StudySettings | None = None,
 ) -> Client:
-    """Return the client function of a recipe.
+    """Create the client function of a recipe.
 
     Args:
         program: the federated program, with its settings filled in.
-        training: with data for `size` clients, or for a single one.
+        training: the task's model and data, for `size` clients or for a single one.
         uplink: the recipe's exchange.
         size: number of clients.
         participants: see `Client`.
-        study: the recipe's [study]; None: that among the program's settings, or else the default.
+        study: the recipe's [study]; None: the one in the program's settings, or else the default.
 
     Raises:
         RecipeError: if the algorithm can't train the model.
@@ -723,12 +730,12 @@ def client_of(
 def gradient_client(
     training: Training, uplink: Exchange, size: int, optimizer: Optimizer, batch: int, micro_batch: int, downlink: Codec
 ) -> Client:
-    """Return the function of clients that hold all training data, and send gradients.
+    """Create the client function for clients that hold all training data and send gradients.
 
     Args:
-        optimizer: the server's.
-        batch: samples of a request, at most.
-        micro_batch: samples of a forward pass.
+        optimizer: the server's optimizer.
+        batch: maximum number of samples per request.
+        micro_batch: number of samples per forward pass.
         downlink: codec of the broadcast.
     """
     local = LocalSettings(optimizer, 1, micro_batch)
@@ -736,7 +743,7 @@ def gradient_client(
 
 
 def uplink_context(training: Training, size: int, name: str, client: int, round: int) -> StepContext:
-    """Return the context in which a client encodes, and the server decodes, an update of a name."""
+    """Return the context in which a client encodes, and the server decodes, the update called `name`."""
     return StepContext(round, client, size, _uplink_stream(training.rand, name))
 
 
@@ -746,10 +753,10 @@ def _uplink_stream(rand: Rand, name: str) -> Rand:
 
 
 class DryRun(NamedTuple):
-    """A client's part in a round if no step changed the parameters.
+    """The result of running a client's round without changing the parameters.
 
     Args:
-        outcome: of the client; None if the algorithm failed.
+        outcome: the client's outcome; None if the algorithm failed.
         steps: number of local steps.
         samples: number of per-sample gradients in these steps.
     """
@@ -760,7 +767,7 @@ class DryRun(NamedTuple):
 
 
 def dry_run(work: Work, visit: Callable[[LocalWork], None] = lambda planned: None) -> DryRun:
-    """Run a client's generator without any training, at next to no cost; `visit` receives each local training."""
+    """Run a client's generator without training, at almost no cost; `visit` receives each piece of local work."""
     steps = samples = 0
     try:
         planned = next(work)

@@ -1,4 +1,4 @@
-"""The server's dealings with its clients, the same in all federated programs: selection, requests and acceptance."""
+"""The server's client handling, shared by all federated programs: selection, requests, and acceptance of replies."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _SAFETY = 0.8  # share of the deadline that the steps of a slow client may take
 _REASONS = 3  # failures that an error message lists
-_ATTEMPTS = 5  # at secure aggregation, without success
+_ATTEMPTS = 5  # failed attempts at secure aggregation before giving up
 
 
 class UnitTooSmall(NotRecoverable):
@@ -43,14 +43,14 @@ class ClientManager:
     """Selects clients, sends them requests, accepts or rejects their replies, and measures their speed.
 
     Args:
-        server: the engine's.
+        server: the engine's `Server`.
         training: the task's model, and the run's random stream.
         exchange: codecs and aggregator of the clients' updates.
-        settings: of the program.
-        replies: replies that make an update of the model.
-        partial: a client that would miss the deadline does fewer steps.
-        most: replies that make an update, at most; None: `replies`.
-        discounted: the weight of a reply depends on its staleness.
+        settings: the program's round settings.
+        replies: number of replies per model update.
+        partial: whether a client that would miss the deadline does fewer steps.
+        most: maximum number of replies per model update; None: `replies`.
+        discounted: whether the weight of a reply depends on its staleness.
     """
 
     def __init__(
@@ -103,13 +103,13 @@ class ClientManager:
         self._failures: list[str] = []
 
     def require_possible(self, count: int) -> None:
-        """Refuse a minimum of facts that too few clients can ever reach, if all clients have reported theirs.
+        """Raise if all clients have reported their facts, and fewer than `count` of them meet the recipe's `require`.
 
         Args:
-            count: clients that are needed.
+            count: number of clients that are needed.
 
         Raises:
-            RunError: with the maximum over all clients.
+            RunError: if too few clients qualify; the message gives the largest values that clients reported.
         """
         reported, fitting = list[Mapping[str, float]](), 0
         for client in range(self._server.size):
@@ -134,20 +134,20 @@ class ClientManager:
         return enough and all(facts.get(name, -math.inf) >= least for name, least in require.items())
 
     async def wait_for_return(self) -> None:
-        """After a restart of the server, wait once for the clients that it knew, for `gathering` seconds at most.
+        """After a server restart, wait once for previously known clients to reconnect, for at most `gathering` seconds.
 
-        Else, the order in which they reconnect would decide who is selected.
+        Otherwise the order in which they reconnect would decide who is selected.
         """
         server, missing = self._server, set() if self._returned else set(self.model.known.samples)
         until, self._returned = server.now() + self.settings.gathering, True
         while missing:
-            server.present()  # which `arrivals` compares with
+            server.present()  # sets the baseline that `arrivals` compares with
             missing = {client for client in missing if not server.facts(client)}.difference(server.gone())
             if missing and not await server.arrivals(until):
                 return
 
     async def wait_for_weights(self, count: int) -> None:
-        """With secure aggregation, wait until so many clients have reported their numbers of samples.
+        """With secure aggregation, wait until `count` clients have reported their numbers of samples.
 
         A sum needs these clients anyway, and the unit of its weights has to be chosen before its first request.
 
@@ -156,24 +156,24 @@ class ClientManager:
         """
         server = self._server
         while self._secure is not None and len(self._reported) < count:
-            server.present()  # which `arrivals` compares with
+            server.present()  # sets the baseline that `arrivals` compares with
             self._reported = {client for client in range(server.size) if server.facts(client)}
             if len(self._reported) < count and not await server.arrivals(server.now() + self.settings.patience):
                 raise self.no_clients_left(self._round)
 
     def candidates(self, excluded: Collection[int]) -> list[int]:
-        """Return the clients that could be selected now, ascending, without some."""
+        """Return the clients that could be selected now, in ascending order, except those in `excluded`."""
         found, secure = self._eligible(excluded), self._secure
         return found if secure is None else [client for client in found if secure.unit.fits(self._round, client)]
 
     def require_unit(self, excluded: Collection[int]) -> None:
-        """End an attempt at a round that has no candidates left, if clients only wait for a larger unit of weights.
+        """Abort an attempt at a round without candidates if an eligible client's weight exceeds the secure sum's unit.
 
         Args:
-            excluded: as for `candidates`.
+            excluded: clients to ignore, as in `candidates`.
 
         Raises:
-            UnitTooSmall: if so.
+            UnitTooSmall: if there is such a client, so that the round must restart with a larger unit.
         """
         if (secure := self._secure) is not None:
             for client in self._eligible(excluded):
@@ -181,6 +181,7 @@ class ClientManager:
                     raise UnitTooSmall(f"client {client} has too many samples for the secure sum of this round")
 
     def _eligible(self, excluded: Collection[int]) -> list[int]:
+        """Return the present, non-excluded clients that meet `require` and have privacy budget left."""
         found = self._affordable([client for client in self._server.present() if client not in excluded], self._replies)
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
@@ -194,7 +195,7 @@ class ClientManager:
         return [client for client in found if known.get(client, least) >= least]
 
     def _affordable(self, clients: list[int], drawn: int) -> list[int]:
-        """Return those of some clients whose own limits of epsilon allow a round that selects `drawn` of them."""
+        """Return the `clients` whose own epsilon limits allow a round that selects `drawn` of them."""
         accounts, among = self._accounts, len(clients)
         if accounts is None:
             return clients
@@ -206,7 +207,7 @@ class ClientManager:
         """Select `count` candidates, or all if there are no more.
 
         Args:
-            requests: sent before, so that no two selections of a run use the same random numbers.
+            requests: number of requests sent so far, so that no two selections of a run use the same random numbers.
         """
         known = self.model.known
         if self._accounts is not None:
@@ -233,14 +234,14 @@ class ClientManager:
         return request
 
     def protected(self, request: Request, clients: Collection[int] = ()) -> Request:
-        """Return a request with what its clients need to protect their updates, if there is secure aggregation."""
+        """Return the request with the data that its clients need for secure aggregation; unchanged if that is off."""
         if self._secure is None:
             return request
         request, attempt = self._secure.request(request, clients), self._attempt(request.round)
         return replace(request, numbers={**request.numbers, ATTEMPT: float(attempt)}) if attempt else request
 
     def _attempt(self, round: int) -> int:
-        """Return how often a round has begun anew."""
+        """Return how many times a round has been restarted."""
         return self._anew[1] if self._anew[0] == round else 0
 
     async def reply(self, until: float) -> Reply | ClientFailure | None:
@@ -248,7 +249,7 @@ class ClientManager:
         return await (self._server if self._secure is None else self._secure).reply(until)
 
     async def prepare(self, round: int) -> None:
-        """Prepare secure aggregation before the first round, and later look after clients that have lost their keys.
+        """Set up secure aggregation before the first round, and in later rounds for clients that have lost their keys.
 
         Raises:
             NotRecoverable: if clients are missing that hold keys.
@@ -278,7 +279,7 @@ class ClientManager:
 
     @property
     def prepares_rounds(self) -> bool:
-        """Whether secure aggregation prepares the clients of each round, so that no other ones can join it."""
+        """Whether secure aggregation is set up for each round's clients, so that no other client can join the round."""
         return self._secure is not None and self._secure.per_round
 
     async def prepare_round(self, round: int, clients: Sequence[int]) -> list[int]:
@@ -291,7 +292,7 @@ class ClientManager:
         return sorted(await self._secure.prepare(round, clients))
 
     def begin_anew(self, round: int, error: NotRecoverable, late: Sequence[Reply] = ()) -> None:
-        """Discard the requests and replies of a round whose clients were too few, or whose unit was too small.
+        """Discard the requests and replies of a round that had too few clients, or too small a weight unit.
 
         Args:
             late: accepted replies to earlier rounds, which are discarded, too.
@@ -309,9 +310,9 @@ class ClientManager:
         self._secure.unit.reset()
 
     def _in_vain(self) -> bool:
-        """Count a failed attempt at secure aggregation; return whether another one would not help.
+        """Count a failed attempt at secure aggregation, and return whether retrying is pointless.
 
-        That is so if no client has come back between several of them, or `patience` is over.
+        It is pointless if no client has reconnected during several attempts, or if `patience` has run out.
         """
         server = self._server
         seen = [server.facts(client).get(CONNECTIONS) for client in range(server.size)]
@@ -333,8 +334,7 @@ class ClientManager:
             None if the round is lost, or without secure aggregation, where the server reads each update.
 
         Raises:
-            RunError: if too few clients reply, in several rounds one after the other, or one has spent its privacy
-                budget.
+            RunError: if too few clients reply in several consecutive rounds, or a client has spent its privacy budget.
         """
         if self._accounts is not None:
             self._accounts.used(round, [reply.client for reply in replies])
@@ -358,7 +358,7 @@ class ClientManager:
         return revealed
 
     def send(self, clients: Sequence[int], request: Request) -> None:
-        """Send a request to clients; a slow one receives the number of steps that it can do before the deadline."""
+        """Send a request to clients, limiting each slow client to the steps that it can do before the deadline."""
         if not clients:
             return
         self.charge(clients, request.round)
@@ -375,10 +375,10 @@ class ClientManager:
             self._server.ask(slow, replace(request, numbers={**request.numbers, "steps": float(steps)}))
 
     def charge(self, clients: Sequence[int], round: int, resumed: bool = False) -> None:
-        """Charge clients that add noise themselves for a training request, before it is sent.
+        """Charge a training request to the privacy budgets of clients that add their own noise, before it is sent.
 
         Args:
-            resumed: They had a request when the server stopped.
+            resumed: Whether the clients already had this request when the server stopped.
         """
         if self._accounts is not None and clients:
             known = self.model.known.samples
@@ -386,7 +386,7 @@ class ClientManager:
             self._accounts.asked(round, samples, resumed)
 
     def _step_limit(self, client: int) -> int | None:
-        """Return the number of steps that a client does at most; None for all."""
+        """Return the maximum number of local steps that a client can do before the deadline; None for no limit."""
         rate = self.model.known.rates.get(client)
         if not self._partial or rate is None:
             return None
@@ -394,6 +394,7 @@ class ClientManager:
         return possible if possible < self._all_steps(client) else None
 
     def _all_steps(self, client: int) -> float:
+        """Return the number of local steps in a client's full round; inf if its number of samples is unknown."""
         samples, batch = self.model.known.samples.get(client), self.settings.batch
         if samples is None:
             return math.inf
@@ -473,7 +474,7 @@ class ClientManager:
                 self.model.learn("rates", reply.client, steps / seconds)
 
     def missed_deadline(self, clients: Sequence[int]) -> None:
-        """Record stragglers, clients without a reply at the deadline, as taking at least twice as long."""
+        """Record that clients have not replied by the deadline, estimating their time as twice the time waited."""
         known, now, deadline = self.model.known, self._server.now(), self.settings.deadline
         for client in clients:
             waited = now - known.since.get(client, now)
@@ -491,10 +492,10 @@ class ClientManager:
         self._failures = [*(each for each in self._failures if each != text), text][-_REASONS:]
 
     def no_clients_left(self, rounds: int) -> NoClientsLeft:
-        """Return the error that ends a run.
+        """Build the error that ends a run because too few clients are left.
 
         Args:
-            rounds: that are complete.
+            rounds: number of completed rounds.
         """
         last, patience = (
             f"; the last failures: {'; '.join(self._failures)}" if self._failures else "",
@@ -509,10 +510,10 @@ class ClientManager:
 
 
 def require_averaging(algorithm: Algorithm, why: str) -> None:
-    """Refuse an algorithm whose server has a state besides the model, which all replies must be based on.
+    """Reject an algorithm whose server keeps state besides the model, since all replies must be based on that state.
 
     Args:
-        why: what combines replies of different rounds.
+        why: clause for the error message that says why replies of different rounds would be combined.
 
     Raises:
         RecipeError: naming the algorithm.

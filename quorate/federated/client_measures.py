@@ -1,8 +1,8 @@
-"""Early stopping in a federation, by what clients measure on their own validation data, or else test data.
+"""Early stopping in a federation, based on metrics that clients compute on their own validation or test data.
 
-In each round, a client measures the model that it receives before it trains on. The server reads the mean over the
-round's clients, or the total of their sums (`pooled_measures.py`), and with secure aggregation nothing else. So a model
-is measured one round after it was made.
+In each round, a client evaluates the model that it receives before training it further. The server reads the mean over
+the round's clients, or the total of their sums (`pooled_measures.py`), and with secure aggregation nothing else. A
+model is therefore evaluated one round after it was produced.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.trees import Tree, leaf
 
 MEASURE = "measure"
-"""The name of a client's measure among the numbers of its reply."""
+"""Key of a client's early-stopping metric in the `numbers` of its reply."""
 METRIC = "clients_{}"
-"""The name of the mean measure among a round's metrics."""
+"""Name template of the clients' mean metric among a round's metrics."""
 
 
 def asks_for_measures(settings: EarlyStoppingSettings, known: str, pooled: Collection[str] = ()) -> bool:
-    """Return whether clients measure the model.
+    """Return whether clients must evaluate the model for early stopping.
 
     Args:
-        known: the task's main measure, "accuracy" or "loss".
-        pooled: the names of further measures; see `quorate.federated.pooled_measures`.
+        known: the task's main metric, "accuracy" or "loss".
+        pooled: names of additional metrics; see `quorate.federated.pooled_measures`.
 
     Raises:
-        RecipeError: if another one is asked for.
+        RecipeError: if the settings name any other metric.
     """
     if settings.metric is None:
         return False
@@ -47,7 +47,7 @@ def asks_for_measures(settings: EarlyStoppingSettings, known: str, pooled: Colle
 
 
 def mean(numbers: Sequence[Mapping[str, float]], weights: Sequence[float]) -> float:
-    """Return the weighted mean of clients' measures; nan if none has any test data."""
+    """Return the weighted mean of the clients' early-stopping metric; nan if no client has test data."""
     found = [(weight, each[MEASURE]) for weight, each in zip(weights, numbers, strict=True) if MEASURE in each]
     total = sum(weight for weight, _ in found)
     return sum(weight * value for weight, value in found) / total if total else math.nan
@@ -55,14 +55,14 @@ def mean(numbers: Sequence[Mapping[str, float]], weights: Sequence[float]) -> fl
 
 @dataclass
 class BestModel:
-    """The best global model that clients have measured.
+    """The best global model so far, according to the clients' early-stopping metric.
 
     Args:
-        settings: by which measure, and how long to wait for a better one.
-        parameters: (d,); None: none has been measured.
-        value: its measure.
-        round: rounds done when it was made.
-        since: measures without an improvement.
+        settings: the metric to compare by, and the patience.
+        parameters: (d,) parameters of the best model; None: no model has been evaluated yet.
+        value: the best model's metric.
+        round: number of completed rounds when the best model was produced.
+        since: number of evaluations since the last improvement.
     """
 
     settings: EarlyStoppingSettings
@@ -72,11 +72,11 @@ class BestModel:
     since: int = 0
 
     def measured(self, round: int, value: float, parameters: Tensor) -> bool:
-        """Take note of a measure, and return whether the training ends: there was no better one for long enough.
+        """Record a model's metric, and return whether training should stop because the patience is exhausted.
 
         Args:
-            round: rounds done when the model was made.
-            parameters: (d,), of the model.
+            round: number of completed rounds when the model was produced.
+            parameters: (d,) the model's parameters.
         """
         if math.isnan(value):
             return False
@@ -88,7 +88,7 @@ class BestModel:
 
     @property
     def has_ended(self) -> bool:
-        """Whether there was no better measure for long enough."""
+        """Whether the metric has not improved for `patience` evaluations."""
         return 0 < self.settings.patience <= self.since
 
     def state(self) -> Tree:

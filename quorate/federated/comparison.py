@@ -4,9 +4,9 @@ All three start from the same parameters, take steps of the same kind, and are e
 In files, "alone" is a client's local training without the federation, "pooled" the training on all data in one place.
 
 Keys:
-    measure: its name.
-    rises: whether more is better.
-    samples: a list with the number of each client's samples, in the order of the clients, as all that follow.
+    measure: name of the metric.
+    rises: whether higher is better.
+    samples: each client's number of samples; this and the following lists are in client order.
     took_part: number of accepted replies.
     federated, alone, pooled: the measure of each kind of training; null where it was not measured.
     labels: numbers of samples by class, of the first 50 clients; null if there are no classes.
@@ -36,11 +36,11 @@ from quorate.federated.local import Local, Train
 from quorate.federated.round_log import read_rounds
 
 Values = dict[int, float]
-"""A measure by client; clients without test data are missing."""
+"""A metric by client; clients without test data are missing."""
 
 FILE = "clients.json"
 FOLDER = "comparison"
-COMPARING = "all rounds are done; now clients train alone, to see what the federation brings"
+COMPARING = "all rounds are done; now clients train alone, as a baseline for the federation"
 AT_ONCE = 10  # clients that train locally between two checkpoints of the comparison
 LABELS = 50  # clients whose labels are written down
 TESTED = {
@@ -53,15 +53,15 @@ TESTED = {
 
 @dataclass
 class ClientMeasurements:
-    """The measures of the three kinds of training.
+    """Per-client metrics of federated, local and pooled training.
 
     Args:
-        federated: of the federation's model, or of the client's personal one.
-        alone: of models that clients have trained locally.
-        pooled: of the model trained on pooled data.
-        times: local training took so many times the local epochs of a round.
+        federated: metrics of the federated model, or of each client's personal model.
+        alone: metrics of the models that clients have trained locally.
+        pooled: metrics of the model trained on pooled data.
+        times: length of the local training, in multiples of a round's local epochs.
         samples: number of per-sample gradients in the training on pooled data.
-        notes: what was shortened, left out, or failed.
+        notes: messages on anything that was shortened, left out, or failed.
     """
 
     federated: Values = field(default_factory=dict)
@@ -82,7 +82,7 @@ def participation_counts(where: Path, size: int) -> tuple[int, list[int]]:
 
 
 def sampled(size: int, count: int, rand: Rand) -> list[int]:
-    """Return a random sample of `count` clients, ascending; all, if there are no more."""
+    """Return `count` random clients in ascending order, or all clients if there are not that many."""
     order = torch.randperm(size, generator=rand.fold("comparison").generator())
     return sorted(order[:count].tolist())
 
@@ -91,11 +91,11 @@ class Comparison:
     """Compares a simulated federation with its baselines.
 
     Args:
-        clients: of the recipe.
-        shards: (n,) positions of each client's samples in the training data.
-        settings: which baselines, and for how many clients.
-        train: carries out local work; None: one by one.
-        keeps_models: the clients keep the models of their local training, for `quorate.federated.held_out`.
+        clients: the recipe's client function.
+        shards: (n,) indices of each client's samples in the training data.
+        settings: the baselines to run, and for how many clients.
+        train: function that executes local work; None: sequentially.
+        keeps_models: whether clients keep their locally trained models, for `quorate.federated.held_out`.
     """
 
     def __init__(
@@ -116,11 +116,11 @@ class Comparison:
         return [own(client, shard) for client, shard in enumerate(self._shards)]
 
     def federated(self, parameters: Tensor, memory: Callable[[int], Tree]) -> Values:
-        """Evaluate a federation's model on all clients; if clients have personal models, those of a sample of clients.
+        """Evaluate the federated model on all clients, or, if clients have personal models, those of a sample of them.
 
         Args:
-            parameters: (d,), the server's.
-            memory: returns a client's memory.
+            parameters: (d,) the server's parameters.
+            memory: function that returns a client's memory.
         """
         personal = {client: self._clients.personal(parameters, memory(client)) for client in self._sample}
         if all(each is parameters for each in personal.values()):
@@ -137,12 +137,12 @@ class Comparison:
         return {client: value for client, value in zip(clients, values, strict=True) if value is not None}
 
     def run(self, parameters: Tensor, memory: Callable[[int], Tree], where: Path) -> dict[str, Any]:
-        """Compare, with checkpoints in the run's folder, from which an interrupted comparison continues.
+        """Run the comparison, writing checkpoints to the run folder so that it can resume after an interruption.
 
         Args:
-            parameters: (d,), the server's final ones.
-            memory: returns a client's memory.
-            where: the folder, which holds the log of the rounds.
+            parameters: (d,) the server's final parameters.
+            memory: function that returns a client's memory.
+            where: the run folder, which holds the log of the rounds.
 
         Returns:
             The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`.
@@ -164,6 +164,7 @@ class Comparison:
         return self._clients.settings.epochs * self._clients.samples(client, self._shards[client])
 
     def _compare_local(self, found: ClientMeasurements, progress: _Progress, most: int, rounds: int) -> None:
+        """Train the sampled clients on their own data only, and store their metrics in `found`."""
         wanted = self._settings.times or max(1, most)
         affordable = self._settings.samples // max(1, sum(map(self._samples, self._sample)))
         found.times = min(wanted, max(1, affordable))
@@ -199,6 +200,7 @@ class Comparison:
     def _compare_pooled(
         self, found: ClientMeasurements, progress: _Progress, counts: Sequence[int], rounds: int
     ) -> None:
+        """Train one model on the pooled data of all clients, and store its per-client metrics in `found`."""
         wanted = sum(count * self._samples(client) for client, count in enumerate(counts))
         found.samples = min(wanted, self._settings.samples)
         if found.samples < wanted:
@@ -225,7 +227,7 @@ class Comparison:
             found.notes.append(f"pooled data: training failed: {error.problem}")
 
     def _pool_own_code(self, local: Local, found: ClientMeasurements, rounds: int) -> Tensor:
-        """Train on pooled data by the user's function, which can only be called for whole rounds."""
+        """Train on pooled data with the user's training function, which can only be called for whole rounds."""
         times = max(1, round(found.samples / local.samples))
         found.samples = times * local.samples
         (trained,) = train_locally(
@@ -258,8 +260,8 @@ class _Progress:
     """The checkpoints of a comparison.
 
     Args:
-        folder: of the comparison.
-        plan: names what is compared; checkpoints of another plan are ignored.
+        folder: folder for the comparison's checkpoints.
+        plan: string that identifies the comparison; checkpoints of another plan are ignored.
     """
 
     def __init__(self, folder: Path, plan: str) -> None:
@@ -280,7 +282,7 @@ class _Progress:
         checkpoint.write(self._folder, self._number, 0, 1, self._tree, {}, self.facts)
 
     def pooled(self, initial: Tensor) -> tuple[int, Tensor]:
-        """Return the completed segments of the training on pooled data, and the parameters (d,) after them."""
+        """Return the number of completed segments of the pooled training, and the parameters (d,) after them."""
         held = self._tree.get("parameters")
         return (int(self.facts.get("pieces", 0)), held) if isinstance(held, Tensor) else (0, initial)
 
@@ -291,24 +293,24 @@ class _Progress:
 
 
 def summary(found: ClientMeasurements, measure: str, rises: bool, tested: str) -> dict[str, Any]:
-    """Return the comparison of a federation with its baselines.
+    """Summarize the comparison of a federation with its baselines.
 
     Args:
-        measure: its name.
-        rises: whether more is better.
-        tested: describes a client's test data.
+        measure: name of the metric.
+        rises: whether higher is better.
+        tested: description of a client's test data.
 
     Keys:
-        measure: its name.
-        rises: whether more is better.
+        measure: name of the metric.
+        rises: whether higher is better.
         tested_on: the test data of a client, in words.
-        notes: what was shortened, left out, or failed.
-        federated: the measure over all clients: `clients`, their number, `mean`, `deviation`, `worst_decile` and
+        notes: messages on anything that was shortened, left out, or failed.
+        federated: the metric over all clients: `clients`, their number, `mean`, `deviation`, `worst_decile` and
             `best_decile`, the means of the worst and the best tenth; null if it was not measured.
-        alone: the same of local training; also `times`, its epochs in multiples of a round's, `gain`, the mean
-            improvement of a client by the federation, and `worse_off`, the share of the clients whose local model has
-            the better measure. Neither has an interval; `evaluation` has a verdict for each site.
-        pooled: the same of pooled data; also `samples`, the number of gradients, and `gap`, the mean improvement that
+        alone: the same for local training; also `times`, its epochs in multiples of a round's, `gain`, a client's mean
+            improvement from the federation, and `worse_off`, the fraction of clients whose local model has the better
+            metric. Neither has a confidence interval; `evaluation` has a verdict for each site.
+        pooled: the same for pooled data; also `samples`, the number of gradients, and `gap`, the mean improvement that
             pooled data would bring.
     """
     sign = 1.0 if rises else -1.0
@@ -359,5 +361,6 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
 
 
 def _described(name: str, values: Mapping[str, Any], count: int) -> str:
+    """Format the mean and worst decile of one kind of training, with its number of clients if that is not `count`."""
     clients = f", {values['clients']} clients" if values["clients"] != count else ""
     return f"{name} {values['mean']:.4f} (worst decile {values['worst_decile']:.4f}{clients})"

@@ -15,7 +15,7 @@ from quorate.core.prng import Rand
 from quorate.exchange.cost_model import SIZES, message_cost
 from quorate.exchange.exchange import Exchange
 
-_SAMPLES = 100  # of a client, for which the computing time is shown
+_SAMPLES = 100  # samples per client for which the computing time is shown
 _DRAWN = 200  # clients whose speeds are drawn
 
 
@@ -23,11 +23,11 @@ def rounds_table(program: Any, exchange: Exchange, cluster: Cluster, size: int, 
     """Return a table of the bytes that a client receives and sends, and of the time that this takes.
 
     Args:
-        program: with its settings filled in.
-        exchange: of the clients' updates.
-        cluster: its machine number `size` is the server.
+        program: the federated program, with its settings filled in.
+        exchange: the exchange for the clients' updates.
+        cluster: the machines; machine number `size` is the server.
         size: number of clients.
-        seed: of the run.
+        seed: the run's seed.
     """
     assert isinstance(program, partial)
     at_once, links = _at_once(program, size), _links(cluster, size)
@@ -62,10 +62,9 @@ def rounds_table(program: Any, exchange: Exchange, cluster: Cluster, size: int, 
 def transfer_seconds(
     program: Any, exchange: Exchange, cluster: Cluster, size: int, down: float, up: float
 ) -> list[float]:
-    """Return the seconds that each client needs in a round to receive and to send so many bytes of float32.
+    """Return the seconds that each client needs per round to receive `down` and send `up` bytes of float32.
 
-    Args:
-        program, exchange, cluster, size: as for `rounds_table`.
+    The other arguments are those of `rounds_table`.
     """
     down, up = (
         sum(message_cost(way, each, size).messages) for way, each in ((_downlink(program), down), (exchange, up))
@@ -74,6 +73,7 @@ def transfer_seconds(
 
 
 def _at_once(program: Any, size: int) -> int:
+    """Return how many clients train at the same time: the program's `cohort` or `concurrency`, at most `size`."""
     return int(min(size, program.keywords.get("cohort", program.keywords.get("concurrency", size))))
 
 
@@ -83,6 +83,7 @@ def _downlink(program: Any) -> Exchange:
 
 
 def _links(cluster: Cluster, size: int) -> dict[str, Sequence[float]]:
+    """Return the uplink, downlink and latency of every client and the server, by property name."""
     return {field: by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")}
 
 

@@ -1,4 +1,4 @@
-"""Refuses recipes whose noise would protect nobody, or less than the accountant says."""
+"""Reject recipes whose noise would protect nobody, or less than the privacy accountant reports."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ _ONE_TRAINING = ("fed_avg", "fed_prox")
 def check_differential_privacy(
     exchange: Exchange | None, settings: RoundSettings, *, over_selection: float = 0.0, late: bool = False
 ) -> tuple[tuple[str, str], ...]:
-    """Refuse settings of [privacy] that contradict each other, or what the accountant assumes.
+    """Reject [privacy] settings that contradict each other or the privacy accountant's assumptions.
 
     Args:
-        over_selection: of the program.
-        late: a sum may hold several updates of a client, or old ones.
+        over_selection: the program's `over_selection`.
+        late: whether a sum may hold stale updates, or several updates of one client.
 
     Returns:
         Lines for the plan: what is protected from whom.
 
     Raises:
-        RecipeError: with what is possible.
+        RecipeError: if the settings are unsound; the hint names settings that work.
     """
     privacy, selection = privacy_of(exchange), selection_name(settings.selection)
     if selection == "poisson" and (not protects_clients(privacy) or late):
@@ -69,13 +69,13 @@ def check_differential_privacy(
 
 
 def check_encoding(protected: ProtectedUpdates, terms: int) -> None:
-    """Refuse integers of secure aggregation that are too coarse for clipped updates and their noise.
+    """Reject a secure-aggregation integer encoding that is too coarse for clipped updates and their noise.
 
     Args:
         terms: The number of updates in a sum, times their largest weight.
 
     Raises:
-        RecipeError: with what to change.
+        RecipeError: if it is too coarse; the hint says what to change.
     """
     chosen, entries = protected.settings, len(protected.words[0])
     if not chosen.noise_multiplier or chosen.clip_norm is None:
@@ -94,13 +94,14 @@ def check_encoding(protected: ProtectedUpdates, terms: int) -> None:
 
 
 def _algorithm_name(algorithm: Algorithm) -> str:
-    """Return the name of an algorithm; that of a user's class has its module, so that it equals no built-in one's."""
+    """Return an algorithm's name; a user's class includes its module, so that it never equals a built-in name."""
     kind = type(algorithm)
     is_built_in = kind.__module__ == f"{Algorithm.__module__}.{name_of(algorithm)}"
     return name_of(algorithm) if is_built_in else f"{name_of(algorithm)}:{kind.__name__}"
 
 
 def _check_numbers(chosen: PrivacySettings) -> None:
+    """Validate the noise multipliers, clip norms and `clip_quantile`, and their combinations."""
     for name, value in chosen:
         if name.endswith(("clip_norm", "noise_multiplier")) and value == math.inf:
             raise RecipeError(f"`{name}` must be a finite number; got inf", f"{name} = 1.0 in [privacy]")
@@ -131,7 +132,7 @@ def _check_numbers(chosen: PrivacySettings) -> None:
         )
     if chosen.clip_quantile is not None and chosen.clip_norm is None:
         raise RecipeError(
-            "`clip_quantile` adapts `clip_norm`, which has no first value", "clip_norm = 0.1 in [privacy]"
+            "`clip_quantile` adapts `clip_norm`, which has no initial value", "clip_norm = 0.1 in [privacy]"
         )
     if chosen.clip_quantile is not None and (chosen.noise != "central" or chosen.secure_aggregation):
         what = "secure aggregation" if chosen.secure_aggregation else f'noise = "{chosen.noise}"'
@@ -151,6 +152,7 @@ def _check_delta(chosen: PrivacySettings, selection: str) -> None:
 
 
 def _check_examples(settings: RoundSettings, chosen: PrivacySettings) -> None:
+    """Reject algorithms, selections and audits that are incompatible with example-level privacy (DP-SGD)."""
     if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_TRAINING:
         raise RecipeError(
             f"`example_clip_norm` counts the steps of one local training a round, but `{algorithm}`"
@@ -170,9 +172,10 @@ def _check_examples(settings: RoundSettings, chosen: PrivacySettings) -> None:
 
 
 def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: PrivacySettings) -> None:
+    """Reject aggregators, algorithms and codecs for which `clip_norm` does not bound a client's influence."""
     if exchange.needs_individual_updates:
         raise RecipeError(
-            "`clip_norm` bounds a client's share of a mean, but it can move another aggregate by more",
+            "`clip_norm` bounds a client's influence on a mean, but not on the result of other aggregators",
             'name = "mean" in [aggregator]',
         )
     if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_UPDATE:
@@ -190,6 +193,7 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
 def _check_clients(
     exchange: Exchange, settings: RoundSettings, chosen: PrivacySettings, over_selection: float, late: bool
 ) -> None:
+    """Reject settings that are incompatible with the chosen kind of client-level noise."""
     selection = selection_name(settings.selection)
     if selection in ("power_of_choice", "weighted"):
         raise RecipeError(
@@ -213,7 +217,8 @@ def _check_clients(
         )
     if late and chosen.noise in ("central", "distributed"):
         raise RecipeError(
-            f'a sum with late updates may hold two of a client, but noise = "{chosen.noise}" protects only one',
+            f'a sum with late updates may hold two updates of one client, but noise = "{chosen.noise}" protects only'
+            " one",
             'noise = "tree" in [privacy], or the program `federated` with late = "drop"',
         )
     if chosen.noise == "central" and selection not in SAMPLINGS:
@@ -223,7 +228,7 @@ def _check_clients(
         )
     if selection == "poisson" and chosen.secure_aggregation:
         raise RecipeError(
-            "`poisson` may select fewer clients than secure aggregation reveals a sum of",
+            "`poisson` may select fewer clients than secure aggregation needs to reveal a sum",
             'name = "uniform" in [selection]',
         )
     if selection == "poisson" and over_selection:
@@ -234,6 +239,7 @@ def _check_clients(
 
 
 def _protection(chosen: PrivacySettings, selection: str) -> str:
+    """Describe for the plan from whom clients are protected, and by how much noise."""
     who = {
         "central": "from all who see the model; the server must be trusted",
         "tree": "from all who see the model; the server must be trusted",

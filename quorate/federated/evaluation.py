@@ -34,16 +34,17 @@ How = Literal["held out", "keys", "labels", "all"]
 TENTH = 10
 _READ = 256  # samples at once
 MOST_CLASSES = 1000
-"""More different labels than these are taken for numbers, not classes."""
+"""With more distinct labels than this, the targets are treated as regression values, not as classes."""
 
 
 class ClientTestData(NamedTuple):
     """A client's own test data.
 
     Args:
-        how: which of the kinds above; "all": the common test data without weights, if there is no other.
-        positions: (n,), in the training data if they are held out, else in the test data; empty if `shares` are given.
-        shares: (classes,), of the client's labels among the tested ones; they sum to 1.
+        how: the kind of test data (see the module's docstring); "all": the unweighted common test data, as a fallback.
+        positions: (n,) indices into the training data if they are held out, else into the test data; empty if `shares`
+            are given.
+        shares: (classes,) the client's label distribution over the tested classes; it sums to 1.
     """
 
     how: How
@@ -52,12 +53,12 @@ class ClientTestData(NamedTuple):
 
 
 def split(shard: Tensor, share: float, client: int, rand: Rand) -> tuple[Tensor, Tensor]:
-    """Divide a client's samples into training and test samples, both in their order.
+    """Randomly split a client's samples into training and test samples, keeping their order.
 
     Args:
-        shard: (n,), positions.
-        share: of the samples that is held out, in [0, 1); above 0, it is at least one sample, but never all.
-        client: its number.
+        shard: (n,) indices of the client's samples.
+        share: fraction to hold out, in [0, 1); above 0, at least one sample is held out, but never all.
+        client: the client's number.
         rand: the run's random stream.
     """
     n = len(shard)
@@ -72,10 +73,10 @@ def split(shard: Tensor, share: float, client: int, rand: Rand) -> tuple[Tensor,
 def split_validation(
     shard: Tensor, share: float, client: int, rand: Rand, origins: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Divide a client's training samples into those that it trains on, and validation samples; see `split`.
+    """Split a client's training samples into training and validation samples; see `split`.
 
     Args:
-        origins: (n, k), the people behind all training data, if a site knows them. A person's samples stay together.
+        origins: (n, k) the person behind each training sample, if the site knows. A person's samples stay together.
     """
     rand = rand.fold("validation")
     if origins is None or not len(shard):
@@ -87,7 +88,7 @@ def split_validation(
 
 
 def split_samples(task: Task, shard: Tensor, share: float, client: int, rand: Rand) -> tuple[Tensor, Tensor]:
-    """Divide a client's samples of a task by `held_out`; see `split`.
+    """Split a client's samples into training and held-out test samples, respecting the task's tables; see `split`.
 
     The rows of a table are stratified, and those of one person stay together. A client that has test rows of its own
     from the same table is tested on these, and holds out no further ones.
@@ -130,16 +131,16 @@ class ClientEvaluator:
 
     Args:
         training: the task's model and data; a real client has only its own data.
-        held_out: share of each client's samples that is excluded from training.
+        held_out: fraction of each client's samples that is excluded from training.
     """
 
     def __init__(self, training: Training, held_out: float = 0.0) -> None:
         task = training.task
         self._training, self._held_out = training, held_out
         self.name = "accuracy" if "accuracy" in task.metrics else "loss"
-        """Of the measure."""
+        """Name of the metric."""
         self.rises = bool(higher_is_better(self.name))
-        """Whether more of it is better."""
+        """Whether a higher metric is better."""
         self._measure: Callable[[Tensor, Tensor], Any] = task.metrics[self.name] if self.rises else task.loss
         if not self.rises and task.tokens and "perplexity" in task.metrics:
             # The targets weigh tokens for a whole data set; a part of it has its own number of tokens.
@@ -149,10 +150,10 @@ class ClientEvaluator:
         self._tested = torch.bincount(self._of_test, minlength=self._classes) > 0 if self._classes else None
 
     def own(self, client: int, shard: Tensor) -> ClientTestData:
-        """Return a client's test data.
+        """Return a client's own test data.
 
         Args:
-            shard: (n,), positions of its samples in the training data, including those that are held out.
+            shard: (n,) indices of the client's samples in the training data, including those that are held out.
         """
         task = self._training.task
         _, held = split_samples(task, shard, self._held_out, client, self._training.rand)
@@ -174,7 +175,7 @@ class ClientEvaluator:
         The model is applied to the common test data once, whatever the number of clients.
 
         Args:
-            parameters: (d,).
+            parameters: (d,) the model's parameters.
         """
         training, test = self._training, self._training.task.test
         in_memory = test.in_memory and training.train.in_memory
@@ -214,9 +215,9 @@ class ClientEvaluator:
         return isinstance(output_of(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
 
     def _one_by_one(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
-        """Evaluate a model on samples that are read when they are needed, or that the model needs with their targets.
+        """Evaluate a model on each client's test data separately, for lazily read data or models that need the targets.
 
-        The model is applied to common test data once.
+        The model is applied to the common test data only once.
         """
         task, found = self._training.task, list[float | None]()
         by_class: list[float | None] | None = None
@@ -237,7 +238,7 @@ class ClientEvaluator:
         return found
 
     def _on(self, parameters: Tensor, data: Data, positions: Tensor) -> float | None:
-        """Evaluate a model on some samples; None if there are none."""
+        """Return the model's metric on the samples of `data` at `positions`; None if there are none."""
         if not len(positions):
             return None
         training, name = self._training, self.name if self.rises else LOSS
@@ -254,19 +255,19 @@ class ClientEvaluator:
         return None if math.isnan(values[name]) and self._has_no_labels(targets) else values[name]
 
     def _of(self, output: Tensor, y: Tensor) -> float | None:
-        """Return the measure of some samples; None if there are none, or none of their labels counts."""
+        """Return the metric for the given outputs and targets; None if they are empty, or all labels are ignored."""
         if not len(y):
             return None
         value = float(self._measure(output, y))
         return None if math.isnan(value) and self._has_no_labels([y]) else value
 
     def _has_no_labels(self, targets: Iterable[Tensor]) -> bool:
-        """Return whether a measure is NaN because all labels are ignored, and not because the model has diverged."""
+        """Return whether a NaN metric is explained by all labels being ignored, rather than by a diverged model."""
         model = self._training.gradient.objective.model
         return self.rises or all(compute_normalizer(self._training.task.loss, y, model) == 0 for y in targets)
 
     def _by_class(self, outputs: Tensor) -> list[float | None]:
-        """Return the measure on the test samples of each class; None for a class without any that count."""
+        """Return the metric on each class's test samples; None for a class that has none, or is ignored."""
         y = self._training.task.test.y
         return [self._of(outputs[chosen], y[chosen]) for chosen in (self._of_test == c for c in range(self._classes))]
 
@@ -279,7 +280,7 @@ class ClientEvaluator:
 
 
 def _weigh_classes(shares: Tensor, by_class: Sequence[float | None]) -> float | None:
-    """Return the mean of the classes' measures, weighted by shares (classes,); an ignored label is no class."""
+    """Return the mean of the per-class metrics, weighted by `shares` (classes,), skipping classes without a metric."""
     is_known = torch.tensor([each is not None for each in by_class])
     if shares[~is_known].any():
         shares = shares * is_known / shares[is_known].sum()
@@ -300,7 +301,7 @@ class _Keys:
         self._sorted = test.key[self._order]
 
     def tested(self, shard: Tensor) -> Tensor | None:
-        """Return positions of test samples, ascending; None if another client has training samples of the same key."""
+        """Return the sorted indices of the test samples with a shard's keys; None if another client shares a key."""
         if self._key is None:
             return None
         keys, counts = self._key[shard].unique(return_counts=True)
@@ -312,7 +313,7 @@ class _Keys:
 
 
 def _classes(trained: Data, tested: Data) -> tuple[int, Tensor, Tensor]:
-    """Return the number of classes, and the class of each sample of both sets, from 0; (0, ...) if there are none."""
+    """Return the number of classes, and the class index of each training and test sample; (0, ...) without classes."""
     for data in (trained, tested):
         if len(data) and data.take(torch.arange(1), Rand(0), ("targets",))[1].dim() != 1:
             return 0, torch.empty(0), torch.empty(0)
@@ -324,11 +325,11 @@ def _classes(trained: Data, tested: Data) -> tuple[int, Tensor, Tensor]:
 
 
 def spread(values: Sequence[float], rises: bool = True) -> dict[str, float]:
-    """Summarise the distribution of a measure over clients.
+    """Summarise the distribution of a metric over clients.
 
     Args:
-        values: one per client, at least one.
-        rises: whether more is better.
+        values: one value per client, at least one.
+        rises: whether higher is better.
 
     Returns:
         `clients`, `mean`, `deviation` (standard deviation of these clients), and `worst_decile` and `best_decile`, the

@@ -12,18 +12,18 @@ from quorate.tasks.data.repeats import has_repeats
 from quorate.training.gradient import Batch
 from quorate.training.training import Training
 
-_ONCE = "DP-SGD protects an example that is in a step once at most"
+_ONCE = "DP-SGD protects an example only if it appears at most once in a step"
 _INSTEAD = "to let rare classes count more, multiply the loss of their examples by a factor"
 
 
 def check_examples(training: Training, settings: PrivacySettings, batch: int | str) -> None:
-    """Refuse a training in which one example could change a step by more than `example_clip_norm`.
+    """Reject a setup in which one example could change a step by more than `example_clip_norm`.
 
     Args:
         batch: The number of samples of a local step, or "full".
 
     Raises:
-        RecipeError: with what to change.
+        RecipeError: if the model or data allow that; the hint says what to change.
     """
     if settings.example_clip_norm is None:
         return
@@ -47,7 +47,7 @@ def check_examples(training: Training, settings: PrivacySettings, batch: int | s
 
 
 def try_private_step(training: Training, settings: PrivacySettings) -> None:
-    """Compute the clipped gradient of one example and discard it, so that an error shows before anybody is charged.
+    """Compute and discard one example's clipped gradient, so that errors show before any privacy budget is spent.
 
     Raises:
         QuorateError: as a step of DP-SGD would.
@@ -61,6 +61,7 @@ def try_private_step(training: Training, settings: PrivacySettings) -> None:
 
 
 def _require_each_once(training: Training, batch: int | str) -> None:
+    """Reject training data in which an example can appear more than once in a step."""
     data = training.task.train
     if data.sampling_weights is not None and batch != "full":
         raise RecipeError(

@@ -1,4 +1,4 @@
-"""The evaluation of the folds' models: each training row is predicted by the one that has not seen it."""
+"""Out-of-fold evaluation: each training row is predicted by the model that has not seen it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class OutOfFoldPredictor:
     """Predicts each training row of a site by the model that has not seen it.
 
     Args:
-        models: The number of models: of folds, or of sites.
+        models: The number of models: one per fold, or one per site.
     """
 
     rows: FoldRows
@@ -66,7 +66,7 @@ def build_fold_statistics(training: Training, schema: Schema, study: StudySettin
 
 
 def evaluate_folds(schema: Schema, design: FoldDesign, parameters: Tensor) -> Procedure[Validation]:
-    """Measure the predictions of the models with these parameters (models, d) on the rows that they have not seen."""
+    """Evaluate the fold models with these parameters (models, d), each on the rows that it has not seen."""
     return evaluate(
         design,
         {_PARAMETERS: parameters.double().numpy()},

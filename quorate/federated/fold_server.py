@@ -1,4 +1,4 @@
-"""Runs the training of a fold as further rounds of a federation, after those of the model of all rows.
+"""Train a fold's model in additional rounds of a federation, after the model on all rows has been trained.
 
 The program is the same; it only gets a `FoldServer` in place of the engine's server. Rounds keep counting up, so that
 masks of secure aggregation are never used twice, and clients stay connected.

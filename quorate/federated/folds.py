@@ -1,4 +1,4 @@
-"""The further trainings that validate a model: one without each fold of the rows, and one without each site.
+"""The additional training runs that validate a model: one without each fold of the rows, one without each site.
 
 The folds of a task follow from its rows and the seed. Each owner's rows are divided by themselves, so a site that has
 its own rows only finds the same folds as a simulation that has those of all sites.
@@ -29,7 +29,7 @@ FOLD, LEFT_OUT = "fold", "site_left_out"
 
 
 class Fold(NamedTuple):
-    """A training without some rows.
+    """One validation training run, which leaves out a fold of the rows or a site.
 
     Args:
         number: The number of the fold, or of the site that is left out, from 0.
@@ -40,18 +40,18 @@ class Fold(NamedTuple):
 
     @property
     def numbers(self) -> dict[str, float]:
-        """How requests and replies name it."""
+        """The entry that identifies this fold in the `numbers` of requests and replies."""
         return {FOLD if self.design == "cross_validation" else LEFT_OUT: float(self.number)}
 
     def describe(self, names: Mapping[int, str] | None = None) -> str:
-        """Return what it leaves out, such as "fold 2", given the names of sites by their numbers."""
+        """Describe what is left out, such as "fold 2", given the names of sites by their numbers."""
         if self.design == "cross_validation":
             return f"fold {self.number + 1}"
         return f"`{names[self.number]}`" if names and self.number in names else f"site {self.number}"
 
 
 def list_designs(study: StudySettings, sites: int) -> dict[FoldDesign, int]:
-    """Return the number of trainings of each validation that the settings ask for."""
+    """Return the number of training runs for each kind of validation that the study's settings ask for."""
     counts: dict[FoldDesign, int] = {
         "cross_validation": study.folds,
         "leave_one_site_out": sites if study.leave_one_site_out else 0,
@@ -60,10 +60,10 @@ def list_designs(study: StudySettings, sites: int) -> dict[FoldDesign, int]:
 
 
 def read_fold(numbers: Mapping[str, float], study: StudySettings, sites: int) -> Fold | None:
-    """Return the training to which a request belongs; None for that of all rows.
+    """Return the fold that a request's `numbers` name; None for the main training run on all rows.
 
     Raises:
-        RunError: If the settings have no such training.
+        RunError: If the study's settings have no such fold.
     """
     named = {name: numbers[name] for name in (FOLD, LEFT_OUT) if name in numbers}
     if not named:
@@ -73,7 +73,7 @@ def read_fold(numbers: Mapping[str, float], study: StudySettings, sites: int) ->
             if Fold(design, number).numbers == named:
                 return Fold(design, number)
     raise RunError(
-        "the server asks for a training without some rows, which [study] in this client's recipe does not have",
+        "the server asks to leave out a fold or site that [study] in this client's recipe does not have",
         "start server and clients with the same recipe",
     )
 

@@ -1,4 +1,4 @@
-"""Audits of clients that anybody may run: the server recomputes the first reply of each, and some of the later ones.
+"""Audits of untrusted clients: the server recomputes each client's first reply, and some of the later ones.
 
 Later replies are drawn at random, outliers more often: replies whose gradients are far from the mean, given their
 number of samples, since a mean over few samples is less precise. No reply is safe, and no outlier is excluded unless
@@ -27,10 +27,10 @@ class GradientAudits:
     """Recomputes replies of clients that hold all training data.
 
     Args:
-        server: the engine's.
-        clients: of the recipe.
-        decode: returns the gradient (d,) of a reply.
-        per_step: expected number of replies of a step that are recomputed, besides the first ones of clients.
+        server: the engine's `Server`.
+        clients: the recipe's client function.
+        decode: function that returns the gradient (d,) of a reply.
+        per_step: expected number of replies recomputed per step, in addition to each client's first reply.
         tolerance: largest relative error of a gradient.
     """
 
@@ -45,13 +45,13 @@ class GradientAudits:
         self.known: set[int] = set()
         """Clients of which a reply has been recomputed."""
         self.done = 0
-        """Number of audits since that was set to 0."""
+        """Number of audits since this counter was last reset."""
 
     def moment(self, step: int) -> float:
-        """Return the share of a step's samples after whose arrival later replies are audited.
+        """Draw the fraction of a step's samples that must have arrived before the step's replies are audited.
 
-        Clients can't know it, and mostly still compute then, so that they don't wait for the server. In a fifth of the
-        steps, it is the end, so that no reply comes too late to be audited.
+        Clients can't predict it, and are usually still computing at that time, so they don't wait for the server. In a
+        fifth of the steps it is 1, so that no reply can avoid audits by arriving late.
         """
         drawn = torch.rand((), generator=self._server.secret().fold("moment", step).generator())
         return min(1.0, float(drawn) / 0.8)
@@ -69,10 +69,10 @@ class GradientAudits:
         return forgery
 
     def find_forgeries(self, step: int, replies: Sequence[Reply], requests: Mapping[int, Request]) -> dict[int, str]:
-        """Recompute some replies of a step; return the forged ones by their places, and how each differs.
+        """Recompute some of a step's replies, and return how each forged one differs, by its index in `replies`.
 
         Args:
-            requests: by the places of their replies; without one, a reply can't be recomputed.
+            requests: each reply's request, by the reply's index; a reply without one can't be recomputed.
         """
         now, forged = self._server.now(), dict[int, str]()
         if not self._per_step or self._spent > _SERVER_TIME * (now - self._began):
@@ -88,7 +88,7 @@ class GradientAudits:
         return forged
 
     def _draw(self, step: int, replies: Sequence[Reply], places: Collection[int]) -> list[int]:
-        """Draw the places of the replies to recompute, by their outlier scores."""
+        """Randomly pick the indices of the replies to recompute, favouring those with high outlier scores."""
         stream = self._server.secret().fold("audit", step, len(replies)).generator()
         whole, part = divmod(self._per_step, 1)
         count = min(int(whole) + int(float(torch.rand((), generator=stream, dtype=torch.float64)) < part), len(places))
@@ -100,7 +100,7 @@ class GradientAudits:
         return [list(places)[each] for each in drawn]
 
     def _scores(self, replies: Sequence[Reply]) -> tuple[float, ...]:
-        """Return the outlier score of each reply, for gradients of equally many samples."""
+        """Return the outlier score of each reply, normalised for its number of samples."""
         counts = [reply.numbers["samples"] for reply in replies]
         mean = torch.zeros_like(self._decode(replies[0]))
         for reply, count in zip(replies, counts, strict=True):

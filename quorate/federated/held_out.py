@@ -67,13 +67,13 @@ class _OwnModel:
 
 
 def build_held_out_statistics(schema: Schema, parameters: int) -> list[Statistic]:
-    """Return the statistics of the two procedures below, for a model with so many parameters."""
+    """Return the statistics that `evaluate_model` and `compare_with_own_models` query, for a model of that size."""
     model = _FederatedModel(schema, parameters)
     return build_statistics(_NAME, schema, model, outcome=find_outcome(schema), baseline=_OwnModel(schema))
 
 
 def evaluate_model(schema: Schema, parameters: Tensor) -> Procedure[Validation]:
-    """Measure the model with these parameters (d,), pooled and by site."""
+    """Evaluate the model with these parameters (d,) on the sites' held-out rows, pooled and by site."""
     arguments, outcome = _to_arguments(parameters), find_outcome(schema)
     return evaluate(_NAME, arguments, "held_out", schema=schema, outcome=outcome, threshold=schema.threshold)
 

@@ -22,13 +22,13 @@ class UpdateBatch(Protocol):
     """Number of clients."""
 
     def parameters(self, client: int) -> Tensor:
-        """Return one client's parameters (d,), in memory of their own."""
+        """Return one client's parameters (d,) as a newly allocated tensor."""
 
     def add(self, total: Tensor, weights: Sequence[float]) -> None:
         """Add the weighted sum of all clients' changes to a total (d,), in place."""
 
     def squares(self) -> Tensor:
-        """Return the squared length of each client's change, (count,)."""
+        """Return the squared L2 norm of each client's change, (count,)."""
 
 
 class LazyUpdate(Tensor):
@@ -45,7 +45,7 @@ class LazyUpdate(Tensor):
 
     @staticmethod
     def of(changes: UpdateBatch, client: int, *, is_update: bool = False) -> LazyUpdate:
-        """Return the tensor of one client of a batch."""
+        """Create the lazy parameters, or the lazy update, of one client of a batch."""
         made = Tensor._make_subclass(LazyUpdate, _without_memory(changes.start.shape, changes.start.dtype))
         made.changes, made.client, made.is_update, made._dense = changes, client, is_update, None
         return made
@@ -67,7 +67,7 @@ class LazyUpdate(Tensor):
         return func(*(_materialized(each) for each in args), **named)
 
     def __rsub__(self, other: Any) -> Tensor:
-        """Return the lazy update, if `other` is the start."""
+        """Return `other - self`, which stays lazy if `other` is the batch's starting parameters."""
         if other is self.changes.start and self.is_lazy and not self.is_update:
             return LazyUpdate.of(self.changes, self.client, is_update=True)
         difference: Tensor = other - self.materialize()
@@ -75,12 +75,12 @@ class LazyUpdate(Tensor):
 
     @property
     def dtype(self) -> torch.dtype:  # type: ignore[override]
-        """The start's."""
+        """The dtype of the starting parameters."""
         return self.changes.start.dtype
 
     @property
     def shape(self) -> torch.Size:  # type: ignore[override]
-        """The start's."""
+        """The shape of the starting parameters."""
         return self.changes.start.shape
 
     def dim(self) -> int:
@@ -88,7 +88,7 @@ class LazyUpdate(Tensor):
         return 1
 
     def numel(self) -> int:
-        """Return d."""
+        """Return the number of elements, without materialising the tensor."""
         return self.changes.start.numel()
 
     def element_size(self) -> int:
@@ -101,7 +101,7 @@ class LazyUpdate(Tensor):
         return self._dense is None
 
     def materialize(self) -> Tensor:
-        """Return the values, which have memory from now on."""
+        """Compute the dense values on first use, cache them, and return them."""
         if self._dense is None:
             self._dense = self.changes.parameters(self.client)
             if self.is_update:
@@ -115,6 +115,7 @@ def _without_memory(shape: torch.Size, dtype: torch.dtype) -> Tensor:
 
 
 def _materialized(value: Any) -> Any:
+    """Materialise a `LazyUpdate`, also inside lists and tuples; return any other value unchanged."""
     if isinstance(value, LazyUpdate):
         return value.materialize()
     if isinstance(value, list | tuple) and not isinstance(value, torch.Size):
@@ -123,7 +124,7 @@ def _materialized(value: Any) -> Any:
 
 
 def materialized(tensor: Tensor) -> Tensor:
-    """Return a lazy tensor's values; any other tensor as it is."""
+    """Return the dense values of a `LazyUpdate`; return any other tensor unchanged."""
     return tensor.materialize() if isinstance(tensor, LazyUpdate) else tensor
 
 
@@ -131,7 +132,7 @@ class UnchangedParameters:
     """The `UpdateBatch` of one client whose parameters equal the start, as in a dry run.
 
     Args:
-        start: (d,).
+        start: (d,) the starting parameters.
     """
 
     count = 1
@@ -147,7 +148,7 @@ class UnchangedParameters:
         """Add nothing."""
 
     def squares(self) -> Tensor:
-        """Return (0,)."""
+        """Return the squared norm of the change: a single zero, of shape (1,)."""
         return self.start.new_zeros(1)
 
 

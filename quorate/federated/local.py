@@ -1,4 +1,4 @@
-"""Local training of a client: steps from given parameters on its own samples, as a value that an engine carries out.
+"""A client's local training, described as a value (`LocalWork`) that an engine executes.
 
 `train` is the definition; `quorate/engines/local_training` trains many clients at once, and is tested against it.
 """
@@ -26,7 +26,7 @@ from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
 
 FIRST_ROUND = "first_round"
-"""A number of a request: the first round of its training, if the run has had another training before."""
+"""Key in a request's `numbers`: the first round of the current training run, if another one came before it."""
 _NO_STATE: Tree = {}
 
 
@@ -35,9 +35,9 @@ class LocalSettings:
     """How clients train, where their algorithm does not decide otherwise.
 
     Args:
-        optimizer: of the client; its state is reset in every round, but its scheduler continues.
+        optimizer: the client's optimizer; its state is reset in every round, but its scheduler continues.
         epochs: E, local epochs: passes over the client's samples, at least 1.
-        batch: B, samples of a step; "full": all.
+        batch: B, the local batch size; "full": all samples.
 
     Raises:
         RecipeError: if a number is out of range.
@@ -50,28 +50,30 @@ class LocalSettings:
     def __post_init__(self) -> None:
         if self.epochs < 1:
             raise RecipeError(
-                f"`epochs` is passes over a client's samples, at least 1; got {self.epochs}", "epochs = 1"
+                f"`epochs` is the number of passes over a client's samples, at least 1; got {self.epochs}", "epochs = 1"
             )
         if self.batch != "full" and self.batch < 1:
-            raise RecipeError(f'`batch` is samples of a step, at least 1, or "full"; got {self.batch}', "batch = 10")
+            raise RecipeError(
+                f'`batch` is the number of samples per step, at least 1, or "full"; got {self.batch}', "batch = 10"
+            )
 
 
 @dataclass(frozen=True)
 class Local:
-    """A client's view of a round, the argument of an algorithm: its samples, and how to plan training on them.
+    """A client's view of a round, which is passed to the algorithm: its samples, and methods to plan training on them.
 
     Args:
-        client: its number.
-        round: counted from 0.
+        client: the client's number.
+        round: round number, from 0.
         clients: number of clients, present or not.
-        shard: (n,), positions of the client's samples in the training data.
-        settings: of the recipe.
-        layout: of the parameters.
+        shard: (n,) indices of the client's samples in the training data.
+        settings: the recipe's local training settings.
+        layout: layout of the flat parameter vector.
         initial: (d,), the global model before the first round; read-only.
         rand: the run's random stream.
-        numbers: of the request.
-        smallest_batch: samples that the model needs in a step.
-        sampling_weights: (n,), in proportion to which samples are drawn; None: each is drawn once in an epoch.
+        numbers: the request's scalar values.
+        smallest_batch: minimum batch size that the model needs.
+        sampling_weights: (n,) relative probabilities of drawing each sample; None: each is drawn once per epoch.
     """
 
     client: int
@@ -116,12 +118,12 @@ class Local:
         """Plan local steps; the samples are shuffled in every epoch.
 
         Args:
-            epochs: None: the recipe's.
-            batch: None: the recipe's.
+            epochs: number of local epochs; None: the recipe's.
+            batch: batch size; None: the recipe's.
             purpose: names the random stream; in one round, local work for different purposes shuffles differently.
             proximal: see `LocalWork`, like `anchor`, `shift` and `trainable`.
-            share: of the steps that the server allows; if a client does local work several times in a round, the shares
-                sum to 1.
+            share: fraction of the server's step limit for this work; if a client does local work several times in a
+                round, the fractions sum to 1.
         """
         count, size = epochs or self.settings.epochs, batch or self.settings.batch
         orders: Sequence[Tensor] = (self.shard,) * count
@@ -148,7 +150,9 @@ class Local:
         )
 
     def accumulation(self, at: Tensor, samples: Tensor) -> LocalWork:
-        """Plan the mean gradient at parameters (d,) over samples (n,), in batches of the recipe's size."""
+        """Plan the computation of the mean gradient at parameters `at` (d,) over `samples` (n,), in the recipe's
+        batches.
+        """
         stream, settings = ("forward", "accumulation", self.round, self.client), self.settings
         return LocalWork(
             at,
@@ -170,22 +174,23 @@ class LocalWork:
         start: (d,), the parameters before the first step; read-only.
         orders: the order of the samples in each epoch, (n,) positions in the training data. An epoch is divided into
             batches, of which the last may be smaller; without samples there is none.
-        batch: samples of a step; "full": an epoch is one step.
-        optimizer: begins with a new state.
+        batch: batch size; "full": an epoch is one step.
+        optimizer: the local optimizer, which starts with a fresh state.
         rand: the run's random stream.
         stream: names the random stream of stochastic modules such as dropout.
-        factor: of the learning rate.
+        factor: multiplier of the learning rate.
         proximal: mu of the proximal term of FedProx; 0 for none.
         anchor: (d,), the centre of the proximal term; None: `start`.
         shift: (d,), a correction that is added to every gradient; None for none.
         trainable: slices of the parameters that are trained, the others are frozen; None: all.
-        max_steps: None: all steps of the epochs.
-        accumulates: take no step, but return the mean gradient over all samples at `start`.
-        smallest_batch: samples that the model needs in a step; if an epoch's last batch is smaller, the one before it
-            takes its samples as well.
-        rounds_before: a script's scheduler begins where it is after so many times all steps of the epochs.
+        max_steps: maximum number of steps; None: all steps of the epochs.
+        accumulates: whether to return the mean gradient over all samples at `start` instead of taking steps.
+        smallest_batch: minimum batch size that the model needs; if an epoch's last batch is smaller, it is merged into
+            the previous one.
+        rounds_before: number of earlier rounds; a script's scheduler starts at this number times the steps of all
+            epochs.
         scheduler_steps: the scheduler's step for each local step, in place of those that follow `rounds_before`.
-        state: what the user's own training function has kept from the client's last round.
+        state: state that the user's own training function has kept from the client's last round.
     """
 
     start: Tensor
@@ -207,7 +212,7 @@ class LocalWork:
     state: Tree = field(default_factory=dict)
 
     def _sizes_of(self, samples: int) -> list[int]:
-        """Return the sizes of an epoch's batches."""
+        """Return the batch sizes of an epoch with `samples` samples."""
         if not samples or self.batch == "full":
             return [samples] if samples else []
         whole, rest = divmod(samples, self.batch)
@@ -243,6 +248,7 @@ class LocalWork:
         return range(self.rounds_before * steps, (self.rounds_before + 1) * steps)
 
     def _all_sizes(self) -> list[int]:
+        """Return the batch sizes of all epochs, ignoring `max_steps`."""
         sizes = list[int]()
         orders = self.orders
         lengths = orders.lengths if isinstance(orders, ShuffledEpochs) else [order.shape[0] for order in orders]
@@ -260,9 +266,9 @@ class ShuffledEpochs(Sequence[Tensor]):
     """A client's samples in a new random order for each epoch, drawn when the first one is read.
 
     Args:
-        shard: (n,), positions of the samples.
+        shard: (n,) indices of the samples.
         streams: random stream of each epoch, and the names to fold into it.
-        weights: (n,), in proportion to which samples are drawn; None: each is drawn once in an epoch.
+        weights: (n,) relative probabilities of drawing each sample; None: each is drawn once per epoch.
     """
 
     def __init__(
@@ -300,11 +306,11 @@ class Trained:
     """The result of local work.
 
     Args:
-        parameters: (d,), after the last step.
+        parameters: (d,) the parameters after the last step.
         loss: mean over the steps, without the proximal term.
         steps: number of steps done.
-        gradient: (d,), the mean over all samples, of work that `accumulates`; else None.
-        state: what the user's own training function keeps for the client's next round.
+        gradient: (d,) the mean gradient over all samples, if the work `accumulates`; else None.
+        state: state that the user's own training function keeps for the client's next round.
     """
 
     parameters: Tensor
@@ -351,14 +357,16 @@ def train(
 
 
 def find_gpu(gradient: object) -> torch.device | None:
-    """Return the GPU to which local work has to move for a gradient function; None if it stays where it is."""
+    """Return the GPU on which a gradient function computes, and to which local work must move; None if there is
+    none.
+    """
     return gradient.device if isinstance(gradient, DeviceGradient) else None
 
 
 def _take_steps(
     gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], layout: Layout, work: LocalWork, parameters: Tensor
 ) -> Trained:
-    """Take the steps of local work from parameters (d,), a copy of its start that they may overwrite."""
+    """Run the optimizer steps of local work on `parameters` (d,), a copy of its start that may be overwritten."""
     step = _plain_step(gradient, layout, work)
     if step is not None:
         losses = [step(parameters, batch) for batch in work.batches]
@@ -389,7 +397,7 @@ def _take_steps(
 
 
 def _plain_step(gradient: object, layout: Layout, work: LocalWork) -> Callable[[Tensor, Batch], float] | None:
-    """Return the step of work whose steps are all `w - lr (gradient + decay w)` on all parameters; else None."""
+    """Return a fast step function if every step is plain `w - lr (gradient + decay w)` on all parameters; else None."""
     changed = work.proximal or work.shift is not None or work.trainable is not None or layout.first_steps
     if type(gradient) not in (Gradient, DeviceGradient) or changed or work.optimizer.plain is None:
         return None
@@ -411,14 +419,14 @@ def _accumulate(gradient: Callable[[Tensor, Batch], tuple[float, Tensor]], work:
 
 
 def _complement(places: Sequence[slice], d: int) -> list[slice]:
-    """Return the parts of (d,) outside slices that are given in order."""
+    """Return the slices of a vector of length `d` that the sorted slices `places` do not cover."""
     ends = [0, *(place.stop for place in places)]
     starts = [*(place.start for place in places), d]
     return [slice(a, b) for a, b in zip(ends, starts, strict=True) if a < b]
 
 
 def limited(work: LocalWork, steps: int) -> LocalWork:
-    """Return local work that ends after at most so many steps."""
+    """Return a copy of the local work that ends after at most `steps` steps."""
     return replace(work, max_steps=steps if work.max_steps is None else min(steps, work.max_steps))
 
 

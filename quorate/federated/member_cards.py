@@ -1,4 +1,4 @@
-"""Lets all clients know the new public keys of those that have lost theirs, signed by their certificates."""
+"""Distribute the new public keys of clients that have lost theirs, as cards signed with their certificates."""
 
 from __future__ import annotations
 
@@ -57,17 +57,17 @@ class MemberCards:
 
 
 def describe_request(clients: int) -> Mapping[str, Message]:
-    """Return the shapes of a request with the cards of at most so many clients."""
+    """Return the tensor shapes of a request that carries the key cards of up to `clients` clients."""
     return {"cards": Ragged((torch.empty(clients, CARD, dtype=torch.uint8, device="meta"),))}
 
 
 def describe_reply() -> Mapping[str, Message]:
-    """Return the shapes of a reply."""
+    """Return the tensor shapes of a reply that carries one client's key card."""
     return {"card": (torch.empty(CARD, dtype=torch.uint8),)}
 
 
 def exchange_cards(request: Mapping[str, Message], own: Participant) -> Mapping[str, Message]:
-    """Accept the valid cards of a request, and return the client's own."""
+    """Accept the valid key cards in a request, and return the client's own card."""
     for row in request["cards"][0]:
         with suppress(Refused):  # then this client refuses what is signed by the key
             accept_card(row.numpy().tobytes(), own)

@@ -49,11 +49,11 @@ class AuditedClients(Protocol):
 
 
 class Opening(NamedTuple):
-    """What a client tells its auditor about an upload.
+    """The data about an upload that a client reveals to its auditor.
 
     Args:
         withholds_loss: Whether the rules of the client's site keep its loss out of the sum.
-        withholds_measures: Whether they keep its measure of the model out of the sum.
+        withholds_measures: Whether those rules keep its metric of the model out of the sum.
         task: The digest of the settings of the task that the server has announced.
         masks: The opening of the upload's masks.
     """
@@ -69,7 +69,7 @@ class Openings:
     """Attaches an opening to each upload of a client.
 
     Args:
-        tolerance: The recipe's; see `quorate.federated.audits.Auditor`.
+        tolerance: The recipe's audit tolerance; see `quorate.federated.audits.Auditor`.
         auditor: The public key of the client's auditor; None: that of the simulated one.
         task: The SHA-256 of the settings of the task that the server has announced, such as a table's columns.
     """
@@ -84,7 +84,7 @@ class Openings:
         return {OPENING: (torch.empty(size, dtype=torch.uint8),)}
 
     def reply(self, protected: ProtectedUpdates, request: Request, own: Participant) -> InMemoryReply:
-        """Carry out a request of the protocol, with randomness that the auditor can repeat."""
+        """Handle a secure-aggregation request, with randomness that the auditor can reproduce."""
         reply = protected.reply(request, make_repeatable(protected.protocol, request.kind, own))
         forget_root(request.kind, own)
         return reply
@@ -149,16 +149,17 @@ def unseal_opening(reply: Reply, identity: bytes, key: Unsealer) -> Opening:
 
 
 def digest_request(request: Request) -> bytes:
-    """Return the SHA-256 of all that a request holds."""
+    """Return the SHA-256 of a request's kind, round, tensors and numbers."""
     return _digest([request.kind, request.round], request.tensors, request.numbers)
 
 
 def _statement(client: int, request: bytes, upload: Message, numbers: Mapping[str, float], sealed: bytes) -> bytes:
-    """Return what a client signs."""
+    """Return the bytes that a client signs: the request digest, its upload and numbers, and the sealed opening."""
     return _LABEL + request + _digest([client], {NAME: upload}, numbers) + sealed
 
 
 def _digest(head: list[object], messages: Mapping[str, Message], numbers: Mapping[str, float]) -> bytes:
+    """Return the SHA-256 of a JSON header, the messages' tensors, and the numbers."""
     tensors = [(name, tensor) for name in sorted(messages) for tensor in messages[name]]
     shapes = [[name, str(tensor.dtype), list(tensor.shape)] for name, tensor in tensors]
     values = {name: float(value) for name, value in numbers.items()}
@@ -170,4 +171,5 @@ def _digest(head: list[object], messages: Mapping[str, Message], numbers: Mappin
 
 
 def _label(client: int, round: int, identity: bytes) -> bytes:
+    """Return the label that binds a sealed opening to its client, round and public key."""
     return _LABEL + struct.pack("<IQ", client, round) + identity

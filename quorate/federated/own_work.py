@@ -11,10 +11,10 @@ from quorate.training.own_code import OwnCodeRunner
 
 
 def train_by_own_code(runner: OwnCodeRunner, work: LocalWork) -> Trained:
-    """Call the training function once; that counts as one step.
+    """Call the user's own training function once, which counts as one step.
 
     Raises:
-        QuorateError: If the work is no plain round, or the function fails.
+        QuorateError: If the work is not a plain round, or the function fails.
     """
     require_plain_work(work)
     start = materialized(work.start)

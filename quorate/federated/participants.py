@@ -10,12 +10,12 @@ from torch import Tensor
 from quorate.federated import Server
 
 PARTICIPANT = "participant"
-"""A fact about clients, which servers that know their volunteers set themselves: equal for all clients of one."""
+"""Key of a client fact that is equal for all clients of one volunteer; set by servers that know their volunteers."""
 
 IDENTITY = "identity"
-"""A fact about a client: a number that stands for its public key in secure aggregation."""
+"""Key of a client fact: a number that identifies the client's public key in secure aggregation."""
 CONNECTIONS = "connections"
-"""A fact about a client, which real servers set themselves: how often it has connected."""
+"""Key of a client fact that real servers set: how many times the client has connected."""
 
 
 def identity_fact(public: bytes) -> float:
@@ -24,7 +24,7 @@ def identity_fact(public: bytes) -> float:
 
 
 def clients_of_same(server: Server, client: int) -> set[int]:
-    """Return all clients of a client's participant, itself included."""
+    """Return all clients that belong to the same participant as `client`, including `client` itself."""
     participant = server.facts(client).get(PARTICIPANT)
     if participant is None:
         return {client}
@@ -32,14 +32,14 @@ def clients_of_same(server: Server, client: int) -> set[int]:
 
 
 class Participants:
-    """Notices when the number of a client is another participant's than before."""
+    """Detects when a client number has been taken over by a different participant."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._of = dict[int, int]()
 
     def newcomers(self, clients: Iterable[int]) -> list[int]:
-        """Return those of some clients that belong to another participant than when they were given last."""
+        """Return the `clients` whose participant is new or has changed since the last call, and remember it."""
         found = list[int]()
         for client in clients:
             participant = self._server.facts(client).get(PARTICIPANT)
@@ -57,5 +57,5 @@ class Participants:
         return {"participants": known}
 
     def load(self, known: Tensor) -> None:
-        """Continue from a state."""
+        """Restore each client's participant from the tensor that `state` returned."""
         self._of = {client: participant for client, participant in enumerate(known.tolist()) if participant >= 0}

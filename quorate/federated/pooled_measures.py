@@ -1,7 +1,7 @@
-"""Measures for early stopping that are computed from sums over the validation rows of all clients of a round.
+"""Early-stopping metrics that are computed from sums over the validation rows of all clients of a round.
 
 A mean of the clients' own AUCs is not the AUC of their rows together, and a client with one class has no AUC at all.
-Here each client sends sums, or histograms of its scores, and the server computes the measure of their total.
+Here each client sends sums, or histograms of its scores, and the server computes the metric from their total.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _MOST_CLASSES = 20  # for the AUC, which needs two histograms for each
 
 @dataclass(frozen=True)
 class PooledMeasure:
-    """A measure of all clients' rows together.
+    """A metric over the rows of all clients together, computed from per-client sums.
 
     Args:
         count: The number of sums.
-        add_up: Returns the sums (count,), none negative, from float64 outputs and the targets of some rows.
-        finish: Returns the measure from the total (count,) of these.
+        add_up: Returns the non-negative sums (count,) from the float64 outputs and the targets of some rows.
+        finish: Returns the metric from the total (count,) of these sums.
     """
 
     count: int
@@ -44,11 +44,11 @@ class PooledMeasure:
     finish: Callable[[Tensor], Tensor]
 
     def zeros(self) -> Tensor:
-        """Return what a client sends that has no rows, or withholds its measures."""
+        """Return the all-zero message of a client that has no rows, or withholds its metrics."""
         return torch.zeros(self.count + 1, dtype=torch.float64)
 
     def summarize(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return what a client sends: its sums, followed by a 1 if the model has diverged and they are left out."""
+        """Return a client's message: its sums followed by 0, or zeros followed by 1 if the model has diverged."""
         message = self.zeros()
         if output.isfinite().all():
             message[:-1] = self.add_up(output.double(), y)
@@ -66,13 +66,13 @@ class PooledMeasure:
         return forms == [(torch.float64, (self.count + 1,))] and _is_in_range(message[0])
 
     def evaluate(self, total: Tensor) -> float:
-        """Return the measure from the total of the clients' messages; NaN if it is undefined."""
+        """Return the metric from the total of the clients' messages; NaN if it is undefined."""
         value = math.nan if total[-1] else float(self.finish(total[:-1]))
         return value if math.isfinite(value) else math.nan
 
 
 def list_pooled_measures(task: Task) -> dict[str, PooledMeasure]:
-    """Return the measures that clients can pool, by name; only the task `table` has any."""
+    """Return the metrics that can be pooled across clients, by name; only the task `table` has any."""
     if task.records is None:
         return {}
     schema = task.records.schema
@@ -80,16 +80,16 @@ def list_pooled_measures(task: Task) -> dict[str, PooledMeasure]:
 
 
 def find_pooled_measure(task: Task) -> PooledMeasure | None:
-    """Return the measure by which a task stops early; None if there is none, or it is a mean over clients."""
+    """Return the task's early-stopping metric if it is pooled; None if there is none, or it is a mean over clients."""
     metric = task.early_stopping.metric
     return None if metric is None else list_pooled_measures(task).get(metric)
 
 
 def require_unchecked(task: Task, has_checks: bool) -> None:
-    """Refuse a pooled measure in a run with audits or commitments.
+    """Reject a pooled early-stopping metric in a run with audits or commitments.
 
     Raises:
-        RecipeError: With what to write.
+        RecipeError: If the run has both; the hint names a metric that works.
     """
     if has_checks and find_pooled_measure(task) is not None:
         mean = "accuracy" if "accuracy" in task.metrics else "loss"
@@ -100,6 +100,7 @@ def require_unchecked(task: Task, has_checks: bool) -> None:
 
 
 def _of_classes(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
+    """Return the poolable metrics of a classification task, by name."""
     classes = len(schema.target.categories)
     scored = [schema.event if schema.event is not None else 1] if classes == 2 else list(range(classes))
     found = {
@@ -113,12 +114,17 @@ def _of_classes(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
 
 
 def _of_numbers(schema: Schema) -> dict[str, PooledMeasure]:
+    """Return the poolable metrics of a regression task, by name."""
     center, scale = schema.target.center, schema.target.scale
 
     def sum_errors(power: int, output: Tensor, y: Tensor) -> Tensor:
+        """Return the sum of the scaled absolute errors raised to `power`, and the number of rows."""
         return _stack(((output - y) / scale).abs().pow(power).sum(), len(y))
 
     def sum_squares(output: Tensor, y: Tensor) -> Tensor:
+        """Return the sums for R^2: squared errors, rows, and the standardised targets' squares, positive and negative
+        parts.
+        """
         z = (y.double() - center) / scale
         return _stack(*sum_errors(2, output, y), z.square().sum(), z.relu().sum(), (-z).relu().sum())
 
@@ -138,11 +144,14 @@ def _stack(*numbers: Tensor | float) -> Tensor:
 
 
 def _divide(total: Tensor) -> Tensor:
+    """Return the first sum divided by the second."""
     return total[0] / total[1]
 
 
 def _sum_losses(loss: Callable[[Tensor, Tensor], Tensor], output: Tensor, y: Tensor) -> Tensor:
-    """Return the numerator and the denominator of the mean loss, which differs from the rows with class weights."""
+    """Return the numerator and denominator of the mean loss; with class weights, the denominator is not the row
+    count.
+    """
     denominator = compute_normalizer(loss, y)
     denominator = len(y) if denominator is None else denominator
     return _stack(float(loss(output.float(), y)) * denominator if denominator else 0.0, denominator)
@@ -154,7 +163,7 @@ def _sum_brier_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
 
 
 def _sum_confidences(output: Tensor, y: Tensor) -> Tensor:
-    """Return the sum of confidences and the right predictions in each bin, and the number of rows."""
+    """Return the summed confidence and the number of correct predictions in each bin, and the number of rows."""
     confidence, predicted = output.softmax(dim=1).max(dim=1)
     bins = (confidence * _CALIBRATION_BINS).long().clamp(max=_CALIBRATION_BINS - 1)
     sums = [bins.bincount(each, _CALIBRATION_BINS) for each in (confidence, (predicted == y).double())]
@@ -167,7 +176,7 @@ def _compute_calibration_error(total: Tensor) -> Tensor:
 
 
 def _count_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
-    """Return histograms (classes, 2, bins), flattened: of a class's log-odds in the other rows, and in its own."""
+    """Return flattened histograms (classes, 2, bins) of each class's log-odds, for its negative and positive rows."""
     histograms = []
     for each in scored:
         others = output.index_fill(1, torch.tensor(each), -math.inf).logsumexp(dim=1)

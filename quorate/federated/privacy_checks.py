@@ -1,4 +1,4 @@
-"""Refuses federations whose [privacy] would protect nothing, or needs what secure aggregation hides."""
+"""Reject federations whose [privacy] would protect nothing, or that need data which secure aggregation hides."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEY_HOLDERS = 'secure_aggregation = "key_holders" in [privacy]'
 
 
 def _typed(protocol: SecureAggregation, hint: str | None, numbers: tuple[int, int, int]) -> str | None:
-    """Return a hint to change a protocol's setting as it is typed in a recipe, with its other settings if they fit."""
+    """Rewrite a protocol's `name = value` hint as a recipe line, keeping its other settings if they remain valid."""
     match = re.fullmatch(r"(\w+) = (\d+)", hint or "")
     if match is None or not is_dataclass(protocol):
         return hint
@@ -63,15 +63,15 @@ def check_privacy(
 
     Args:
         size: number of clients.
-        cohort: updates in a sum.
-        late: a sum may hold updates of earlier rounds.
+        cohort: number of updates in a sum.
+        late: whether a sum may hold updates of earlier rounds.
         key: the name of `cohort` in the recipe.
 
     Returns:
         The number of updates that a sum needs; 0 without secure aggregation.
 
     Raises:
-        RecipeError: with what is possible.
+        RecipeError: if the round can't be protected; the hint names settings that work.
     """
     privacy = privacy_of(exchange)
     if exchange is None or privacy is None or privacy.protocol is None:

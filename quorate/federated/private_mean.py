@@ -1,4 +1,4 @@
-"""Differential privacy on the server: the mean of clipped updates, with noise, and what it costs the clients.
+"""Differential privacy on the server: the noisy mean of clipped updates, and its cost in the clients' budgets.
 
 The sum of the updates is divided by the number of clients that a round should have, not by the number that replied:
 a divisor that depends on who took part would reveal it, and change the sum of all others.
@@ -49,7 +49,7 @@ class PrivateMean:
     """Clips updates, adds noise to their mean, and keeps the state of both.
 
     Args:
-        privacy: with `clip_norm`.
+        privacy: the recipe's privacy settings; `clip_norm` must be set.
         clients: expected number of updates in a sum.
     """
 
@@ -64,14 +64,14 @@ class PrivateMean:
         self._key = privacy.randomness("tree")(_KEY_BYTES)
 
     def state(self) -> Tree:
-        """Return what a checkpoint must hold; whoever reads it can compute the noise of `noise = "tree"`."""
+        """Return the clip norm and noise key for a checkpoint; the key lets its reader compute `noise = "tree"`."""
         return {
             "clip_norm": torch.tensor([self.clip_norm], dtype=torch.float64),
             "key": torch.tensor(list(self._key), dtype=torch.uint8),
         }
 
     def load(self, state: Tree) -> None:
-        """Continue from a state."""
+        """Restore the clip norm and noise key that `state` returned."""
         self.clip_norm, self._key = float(leaf(state, "clip_norm")), bytes(leaf(state, "key").tolist())
 
     @property
@@ -80,16 +80,18 @@ class PrivateMean:
         return protects_clients(self._privacy)
 
     def shared_out(self, mean: Tensor, replies: float) -> Tensor:
-        """Return the mean (d,) of so many updates as their sum, divided by the expected number of them."""
+        """With noise, rescale the mean (d,) of `replies` updates to their sum divided by the expected number of
+        updates.
+        """
         return mean * (replies / self._clients) if self.is_noisy else mean
 
     def weights(self, norms: Sequence[float], weights: Sequence[float], discounts: Sequence[float]) -> list[float]:
-        """Return the factors of updates in the mean, which clip them.
+        """Return each update's coefficient in the mean, including its clipping factor.
 
         Args:
-            norms: of the updates.
-            weights: that sum to 1.
-            discounts: by staleness, 1 at most.
+            norms: L2 norms of the updates.
+            weights: weights of the updates; they sum to 1.
+            discounts: staleness discount of each update, at most 1.
         """
         if self.is_noisy:
             weights = [discount / self._clients for discount in discounts]
@@ -98,10 +100,11 @@ class PrivateMean:
         return [weight * clip_factor(norm, self.clip_norm) for weight, norm in zip(weights, norms, strict=True)]
 
     def finish(self, mean: Tensor, round: int, norms: Sequence[float]) -> dict[str, float]:
-        """Add the server's noise to a mean (d,), in place; return metrics: the `clip_norm`, if it adapts.
+        """Add the server's noise to a mean (d,) in place; with adaptive clipping, update `clip_norm` and report the old
+        one.
 
         Args:
-            norms: of the updates.
+            norms: L2 norms of the updates.
         """
         settings, multiplier = self._settings, self._settings.noise_multiplier
         multiplier = multiplier if self._adaptive is None else self._adaptive.sum_multiplier
@@ -120,7 +123,7 @@ class PrivateMean:
 
 
 def private_mean(uplink: Exchange, training: Training, clients: int) -> PrivateMean | None:
-    """Return how a recipe's updates are clipped and averaged; None if they are not clipped.
+    """Create the `PrivateMean` that clips and averages a recipe's updates; None if they are not clipped.
 
     Raises:
         RecipeError: if noise would damage the model's running statistics.
@@ -143,14 +146,14 @@ def private_mean(uplink: Exchange, training: Training, clients: int) -> PrivateM
 
 
 class Accounts:
-    """Charges clients for the use of their data, at the moment from which it can't be undone.
+    """Charges the clients' privacy budgets at the moment when a use of their data becomes irreversible.
 
     Args:
-        privacy: the recipe's.
-        selection: of the clients of a round.
-        rounds: of the run.
-        batch: of local steps.
-        epochs: of local training.
+        privacy: the recipe's privacy settings and budget.
+        selection: the rule that selects a round's clients.
+        rounds: number of rounds of the run.
+        batch: batch size of the local steps.
+        epochs: number of local epochs.
     """
 
     def __init__(self, privacy: Privacy, selection: Selection, rounds: int, batch: int | str, epochs: int) -> None:
@@ -167,7 +170,7 @@ class Accounts:
         return budget
 
     def hide_statistics(self, known: ClientStatistics) -> ClientStatistics:
-        """Return what a selection may know: the model must not depend on numbers that have no noise."""
+        """Return the client statistics that a selection may use: the model must not depend on values without noise."""
         if protects_clients(self._privacy):
             return replace(known, losses={}, samples={})
         return replace(known, losses={}) if self._settings.example_noise_multiplier else known
@@ -178,7 +181,7 @@ class Accounts:
         Clients that add noise keep accounts of their own.
 
         Args:
-            limit: the client's.
+            limit: the client's own limit on epsilon.
             drawn: number of clients that are selected, exact or expected.
             among: number of candidates.
         """
@@ -199,10 +202,10 @@ class Accounts:
         return epsilon(total(budget.ledger.spent(name), more), settings.delta) <= limit
 
     def selected(self, round: int, draw: int, drawn: int, among: int) -> None:
-        """Charge everybody for a selection of clients: any of them may have been drawn.
+        """Charge all clients for one random selection, since any of them may have been drawn.
 
         Args:
-            draw: number of requests that were sent in the round before.
+            draw: number of requests that were already sent in this round.
             drawn: number of clients, exact or expected.
             among: number of candidates.
         """
@@ -212,12 +215,12 @@ class Accounts:
             self._budget.charge(round, draw, [Charge(release)])
 
     def asked(self, round: int, clients: Mapping[int, float], resumed: bool = False) -> None:
-        """Charge clients that protect themselves, before they are asked to train.
+        """Charge clients that add their own noise, before they are asked to train.
 
         Args:
-            clients: their numbers of samples.
-            resumed: they had a request when the server stopped. Real clients may reply with new noise; a simulation
-                continues the requests that it has paid for.
+            clients: number of samples, by client.
+            resumed: whether the clients already had the request when the server stopped. Real clients may reply with
+                new noise; a simulation continues the requests that it has paid for.
         """
         paid = {client for client in clients if (round, client) in self._unused}
         self._unused -= {(round, client) for client in paid}
@@ -236,14 +239,14 @@ class Accounts:
             self._budget.charge(round, min(clients), charges)
 
     def keep_charge(self, round: int, client: int) -> None:
-        """Let the charge for a request that a client has failed at, and sent nothing for, pay for its next attempt."""
+        """Reuse the charge of a failed request, for which the client sent nothing, for the client's next attempt."""
         self._unused = {each for each in self._unused if each[0] >= round} | {(round, client)}
 
     def used(self, round: int, clients: Sequence[int]) -> None:
         """Charge clients for a sum with correlated noise, or for a second sum of a round with central noise.
 
         Args:
-            clients: one number for each update, so that a client may appear twice.
+            clients: the client of each update; a client may appear twice.
 
         Raises:
             RunError: if the correlated noise of this round has been released with another sum.

@@ -26,7 +26,7 @@ _SHORTER = 1 - 2.0**-20  # margin by which an update is shortened if rounding ha
 
 
 def privacy_of(exchange: Exchange | None) -> Privacy | None:
-    """Return the [privacy] of an exchange; None if it has none."""
+    """Return an exchange's [privacy] configuration; None if it has none."""
     return exchange.privacy if exchange is not None and isinstance(exchange.privacy, Privacy) else None
 
 
@@ -36,7 +36,7 @@ def protects_clients(privacy: Privacy | None) -> bool:
 
 
 def equal_weights(exchange: Exchange, weights: Sequence[float]) -> Sequence[float]:
-    """Return the weights of replies: equal ones, if noise protects clients.
+    """Return equal weights if the recipe has client-level noise, and otherwise `weights` unchanged.
 
     A client with many samples would have a large weight, and need more noise; and the number of samples is private.
     """
@@ -46,7 +46,7 @@ def equal_weights(exchange: Exchange, weights: Sequence[float]) -> Sequence[floa
 def private_updates(
     updates: Mapping[str, Tensor], privacy: Privacy | None, client: int, round: int
 ) -> Mapping[str, Tensor]:
-    """Return a client's updates (d,), clipped together and maybe with noise, if that is the client's part.
+    """Clip a client's updates (d,) jointly and add local noise, if the recipe leaves this to the client.
 
     Where the server reads each update, it clips them itself: compression could lengthen them.
 
@@ -78,7 +78,7 @@ def private_updates(
 def encode_clipped(
     encoding: FixedPoint, update: Tensor, weight: float, generator: torch.Generator | None, exchange: Exchange
 ) -> Tensor:
-    """Return an update (d,) as integers for secure aggregation, no longer than its noise is calibrated for.
+    """Encode an update (d,) as integers for secure aggregation, keeping its norm within the noise's calibration.
 
     Rounding lengthens a clipped update. Distributed noise allows for sqrt(d) / 2 units more, the server's for none.
 
@@ -99,7 +99,7 @@ def add_part_of_noise(words: Tensor, units: float, exchange: Exchange, client: i
     """Add a client's part of the noise to its encoded update (d,), in place, before it is masked.
 
     Args:
-        units: integers per 1.0.
+        units: number of integer levels that represent the value 1.0.
 
     Raises:
         QuorateError: if the noise would be too coarse, or the client has spent its privacy budget.
@@ -115,7 +115,7 @@ def add_part_of_noise(words: Tensor, units: float, exchange: Exchange, client: i
 
 
 def hides_losses(privacy: Privacy | None) -> bool:
-    """Return whether clients add noise against the server, and so don't report their losses, which have none."""
+    """Return whether clients add noise to hide data from the server, and therefore withhold their noise-free losses."""
     if privacy is None:
         return False
     adds_noise = protects_clients(privacy) and privacy.settings.noise in ("local", "distributed")
@@ -123,7 +123,7 @@ def hides_losses(privacy: Privacy | None) -> bool:
 
 
 def charge(privacy: Privacy, client: int, round: int, what: Charge) -> None:
-    """Charge a client in its own ledger, which it has in a federation across machines: a server could ask too often.
+    """Charge a client's own privacy ledger, if it has one; in a real federation this stops a server asking too often.
 
     Raises:
         BudgetSpent: if its epsilon would exceed `max_epsilon`.
@@ -135,7 +135,7 @@ def charge(privacy: Privacy, client: int, round: int, what: Charge) -> None:
 def train_privately(
     gradient: Gradient, work: LocalWork, privacy: Privacy, client: int, round: int
 ) -> Trained | QuorateError:
-    """Carry out a client's local work by DP-SGD: as many steps, on batches that are drawn by Poisson sampling.
+    """Run a client's local work with DP-SGD: the same number of steps, on batches drawn by Poisson sampling.
 
     Returns:
         The result, or the error that prevented it.
@@ -170,18 +170,19 @@ def train_privately(
 def _require_distinct(shard: Tensor) -> None:
     if len(shard.unique()) < len(shard):
         raise RecipeError(
-            "DP-SGD protects an example that is in a step once at most, but this local training repeats examples",
+            "DP-SGD protects an example only if it appears at most once in a step, but this local training repeats"
+            " examples",
             "give each example once, and leave out samplers that draw with replacement",
         )
 
 
 def example_charge(privacy: Privacy, client: int, samples: int, batch: int, steps: int) -> Charge:
-    """Return what some steps of DP-SGD cost each example of a client."""
+    """Return the privacy charge of `steps` DP-SGD steps for each example of a client."""
     release = Release(privacy.settings.example_noise_multiplier, "poisson", batch, samples)
     return Charge(release, (str(client),), steps, unit="example")
 
 
 def steps_of(samples: float, batch: int | str, epochs: int) -> tuple[int, int]:
-    """Return the size of a client's batches, and the number of its steps in a round."""
+    """Return a client's batch size, and its number of steps in a round."""
     size = max(1, int(samples)) if batch == "full" else min(int(batch), max(1, int(samples)))
     return size, epochs * math.ceil(max(1, int(samples)) / size)

@@ -37,8 +37,11 @@ NAME, WEIGHT = "protected", "weight"
 OPENING = "opening"
 """Name of what a reply holds for the client's auditor; see `quorate.federated.openings`."""
 TERMS, UNIT, ATTEMPT, BUFFER_WORDS = "terms", "weight_unit", "attempt", "buffer_words"
-"""Numbers of a training request: the largest number of updates in the sum, times their largest weight; the weight that
-counts as 1; if the round has begun anew, how often; and, if there are running statistics, the words for each."""
+"""Keys in a training request's `numbers`.
+
+They are: the maximum number of updates in the sum times their largest weight; the weight that counts as 1; the number
+of restarts of the round, if any; and, if there are running statistics, the number of words per value.
+"""
 LOSS_TOO_LARGE, MEASURE_TOO_LARGE = "loss_out_of_range", "measure_out_of_range"
 """Numbers of a reply, 1, if the client's training loss, or its measure of the model, does not fit into the sum."""
 _LOSS_LIMIT = 1e4
@@ -50,10 +53,10 @@ class Revealed(NamedTuple):
     Args:
         updates: weighted means by name.
         loss: weighted mean of the clients' training losses.
-        measure: weighted mean of what clients have measured, or the pooled measure; nan if they have not.
+        measure: weighted mean of the clients' early-stopping metrics, or the pooled metric; nan if there is none.
         counts: the weight of each reply, not normalised; 0 if its update could not be used.
         undiscounted: sum of the weights without staleness.
-        invalid: why some clients' updates could not be used.
+        invalid: the reason why a client's update could not be used, by client.
     """
 
     updates: Mapping[str, Tensor]
@@ -69,8 +72,8 @@ class ProtectedUpdates:
     """Encodes the updates of an algorithm for secure aggregation, and decodes their sum.
 
     Args:
-        settings: of [privacy].
-        protocol: of secure aggregation.
+        settings: the recipe's [privacy] settings.
+        protocol: the secure-aggregation protocol.
         uplink: codecs whose messages can be summed.
         algorithm: determines the updates and their weights.
         training: the task's model, and the run's random stream.
@@ -96,10 +99,10 @@ class ProtectedUpdates:
 
     @cached_property
     def _buffers(self) -> Mapping[str, int]:
-        """How many last entries of each encoded update have the scale of running statistics, by name.
+        """The number of trailing elements of each encoded update that have the scale of running statistics, by name.
 
-        An update that is clipped is in a known range as a whole, and buffers that don't leave a client are 0. A codec
-        that sends some entries only keeps their order, so the running statistics among them are still at the end.
+        A clipped update is in a known range as a whole, and buffers that don't leave a client are 0. A codec that sends
+        only some elements keeps their order, so the running statistics among them are still at the end.
         """
         keeps = self.training.task.buffers.name in ("local", "frozen")
         if keeps or self.settings.clip_norm is not None or not isinstance(self.algorithm, Averaging):
@@ -117,7 +120,7 @@ class ProtectedUpdates:
 
     @property
     def has_buffers(self) -> bool:
-        """Whether some entries have a scale of their own."""
+        """Whether the updates contain running statistics, which are encoded at their own scale."""
         return any(self._buffers.values())
 
     def numbers(self, terms: int, unit: float) -> dict[str, float]:
@@ -127,7 +130,9 @@ class ProtectedUpdates:
 
     @property
     def _numbers(self) -> int:
-        """How many numbers of a client are summed up: its loss, and if it measures the model, the value and a 1."""
+        """The number of scalars summed per client: its loss, and with an unpooled early-stopping metric, the value and
+        a 1.
+        """
         return 1 if self.training.task.early_stopping.metric is None or self._pooled is not None else 3
 
     @cached_property
@@ -136,12 +141,14 @@ class ProtectedUpdates:
 
     @property
     def _sums(self) -> int:
-        """How many sums of a pooled measure follow the running statistics."""
+        """The number of pooled-metric sums that follow the running statistics."""
         return 0 if self._pooled is None else len(self._pooled.zeros())
 
     @cached_property
     def words(self) -> Words:
-        """Integers with the shapes of the protected ones: all entries; the numbers, followed by running statistics."""
+        """Integer templates of the protected data: one for the update elements, one for the scalars and running
+        statistics.
+        """
         buffers = sum(self._buffers.values())
         count = sum(part.numel() for message in self._encoded.values() for part in message) - buffers
         others = self._numbers + MultiplePrecision.words * (buffers + self._sums)
@@ -153,7 +160,7 @@ class ProtectedUpdates:
 
     @cached_property
     def announcement(self) -> Mapping[str, Message]:
-        """The shapes of what a training request holds for the protocol."""
+        """The shapes of the protocol's data in a training request."""
         return self.protocol.announcement_like(self.clients)
 
     def request_like(self, kind: str) -> Mapping[str, Message]:
@@ -171,7 +178,7 @@ class ProtectedUpdates:
         return self.protocol.reply_like(kind, self.words, self.clients) if kind in KINDS else {}
 
     def encodings(self, terms: int) -> tuple[FixedPoint, FixedPoint]:
-        """Return how entries, and losses, are encoded for a sum of so many terms."""
+        """Return the fixed-point encodings of update elements and of losses, for a sum of `terms` terms."""
         settings = self.settings
         limit = settings.value_range if settings.clip_norm is None else settings.clip_norm
         room = terms
@@ -180,7 +187,7 @@ class ProtectedUpdates:
         return FixedPoint(settings.bits, limit, room), FixedPoint(32, _LOSS_LIMIT, terms)
 
     def unit(self, samples: float) -> float:
-        """Return the weight of a client with so many samples."""
+        """Return the weight of a client with `samples` samples."""
         numbers = dict.fromkeys(self.algorithm.tells(), 1.0) | {"samples": samples, "steps": 1.0, "loss": 0.0}
         return self.weight(numbers)
 
@@ -191,11 +198,11 @@ class ProtectedUpdates:
     def protect(
         self, messages: Mapping[str, Message], numbers: Mapping[str, float], request: Request, own: Participant
     ) -> tuple[dict[str, Message], dict[str, float]]:
-        """Return what a client uploads: protected updates, and numbers without its loss.
+        """Return a client's upload: its protected updates, and its reply's numbers with the loss hidden.
 
         Args:
-            messages: its encoded updates, by name.
-            numbers: of its reply, with its loss.
+            messages: the client's encoded updates, by name.
+            numbers: the scalars of the client's reply, including its loss.
 
         Raises:
             QuorateError: if an entry or the weight is out of range, or the request would not protect the updates.
@@ -241,7 +248,7 @@ class ProtectedUpdates:
         return weight / unit
 
     def _separated(self, messages: Mapping[str, Message]) -> tuple[Tensor, Tensor]:
-        """Return all entries of encoded updates but the running statistics, and these."""
+        """Flatten encoded updates into two tensors: the ordinary elements, and the running statistics."""
         entries, buffers = list[Tensor](), [torch.empty(0)]
         for name, count in self._buffers.items():
             *parts, last = (part.reshape(-1) for part in messages[name])  # running statistics are at the end
@@ -250,7 +257,7 @@ class ProtectedUpdates:
         return torch.cat(entries), torch.cat(buffers)
 
     def reply(self, request: Request, own: Participant) -> InMemoryReply:
-        """Carry out a request of the protocol.
+        """Handle a request of the secure-aggregation protocol on a client.
 
         Raises:
             Refused: if it would reveal more than a sum of enough clients.
@@ -269,11 +276,11 @@ class ProtectedUpdates:
         """Decode a sum, and divide it by its weight.
 
         Args:
-            terms: for which the updates were encoded.
-            at: returns the context in which an update was encoded, by its name.
+            terms: the number of terms for which the updates were encoded.
+            at: function that returns the context in which an update was encoded, given its name.
 
         Returns:
-            The mean updates by name, the mean loss, and the mean measure.
+            The mean updates by name, the mean loss, and the mean early-stopping metric.
         """
         entries, losses = self.encodings(terms)
         flat, found, start = entries.decode(total[0]).div_(weight), dict[str, Tensor](), 0

@@ -1,6 +1,6 @@
-"""The comparison of a real federation: after the training, clients evaluate the model on their own data.
+"""Baseline comparison in a real federation: after training, clients evaluate the model on their own data.
 
-The data stay on the clients, and only the measures are sent to the server.
+The data stays on the clients, and only the metrics are sent to the server.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quorate.federated.round_log import read_rounds
 
 _NAMES = ("loss", "accuracy")
 WITHHELD = "withheld"
-"""The number of a reply by which a client says that its rules keep its measure at home."""
+"""Key in a reply's `numbers` by which a client reports that its rules forbid sending its metric."""
 POOLED = "pooled data: not available in a real federation; simulate the recipe to compare"
 
 
@@ -31,10 +31,10 @@ async def compare(
     """Compare a real federation with the local training of its clients.
 
     Args:
-        server: its accepted replies from before a crash are not requested again.
-        clients: of the recipe.
-        parameters: (d,), the final ones.
-        settings: which baselines, for how many clients, and how long clients have.
+        server: the engine's server; replies that it accepted before a crash are not requested again.
+        clients: the recipe's client function.
+        parameters: (d,) the final parameters.
+        settings: the baselines to run, for how many clients, and the clients' time limit.
         where: the run's folder, which holds the log of the rounds.
 
     Returns:
@@ -88,16 +88,17 @@ def _without_reply(where: Path) -> set[int]:
 async def _collect_metrics(
     server: Server, request: Request, clients: Collection[int], patience: float, notes: list[str], rises: bool
 ) -> Values:
-    """Return the measures of clients that are present and reply in time; note why others are missing.
+    """Return the metrics of the clients that are present and reply in time; add to `notes` why others are missing.
 
     Args:
-        rises: they are accuracies, not losses.
+        rises: whether the metric is an accuracy rather than a loss.
     """
     values: Values = {}
     missing: dict[int, str] = {}
     until = server.now() + patience
 
     def take(reply: Reply) -> None:
+        """Store the metric of a reply, or the reason why it has no usable one."""
         value = reply.numbers.get("value")
         if value is None:
             missing[reply.client] = "its rules withhold it" if reply.numbers.get(WITHHELD) else "it has no test data"
@@ -106,7 +107,7 @@ async def _collect_metrics(
                 f"it has measured its {_NAMES[not rises]}, not its {_NAMES[rises]}: compare its targets"
             )
         elif rises and value < 0:  # of a client before 0.3 that has measured its loss
-            missing[reply.client] = f"its accuracy is {value:.4g}, which none can be"
+            missing[reply.client] = f"its accuracy is {value:.4g}, which is impossible"
         else:
             values[reply.client] = value
 

@@ -1,7 +1,7 @@
-"""The clients of each round: `rounds.jsonl` in the run's folder, one JSON object a round.
+"""The log of each round's clients: `rounds.jsonl` in the run folder, with one JSON object per round.
 
 Keys:
-    round: from 1, as steps.
+    round: round number, from 1, like steps.
     clock_seconds: time on the run's clock at the end of the round.
     asked: the selected clients.
     accepted: those whose reply was accepted, and used.
@@ -36,12 +36,12 @@ Publish = Callable[[int, Tensor, Sequence[Reply], Sequence[float] | None], None]
 
 
 class RoundLog:
-    """Writes the file.
+    """Collects the events of the current round, and appends them to `rounds.jsonl` when the round is complete.
 
     Args:
-        folder: the run's; None to write nothing.
-        after: completed rounds of a resumed run; lines of later ones are removed.
-        publish: is called after each round.
+        folder: the run folder; None to write nothing.
+        after: number of completed rounds of a resumed run; the lines of later rounds are removed.
+        publish: callback that is called after each round.
     """
 
     def __init__(self, folder: Path | None = None, after: int = 0, publish: Publish | None = None) -> None:
@@ -60,7 +60,7 @@ class RoundLog:
         self._up = self._down = 0
 
     def events(self) -> dict[str, Any]:
-        """Return what has happened since the last line, with the keys of a line."""
+        """Return the events since the last written line, as a dictionary with the keys of a line."""
         return {
             "asked": sorted(self._asked),
             "accepted": sorted(self._accepted),
@@ -73,23 +73,23 @@ class RoundLog:
         }
 
     def load_events(self, events: Mapping[str, Any]) -> None:
-        """Continue from what `events` has returned before a crash."""
+        """Restore the events that `events` returned before a crash."""
         self._asked, self._accepted, self._late = (list(events[key]) for key in ("asked", "accepted", "late"))
         self._unused, self._refused, self._failed = (list(events.get(key, ())) for key in ("unused", "refused", "gone"))
         self._up, self._down = events["bytes_up"], events["bytes_down"]
 
     def asked(self, clients: Sequence[int], size: int, kind: str = "train") -> None:
-        """Record that clients were selected, and received so many bytes each.
+        """Record that clients were sent a request of `size` bytes each.
 
         Args:
-            kind: of the request; only "train" and queries select clients, the latter once in a round.
+            kind: the kind of request; only "train" and queries count as selecting a client, queries once per round.
         """
         self._asked += clients if kind == "train" else []
         self._asked += [client for client in clients if client not in self._asked] if is_query(kind) else []
         self._down += size * len(clients)
 
     def replied(self, size: int) -> None:
-        """Record a reply of so many bytes."""
+        """Add a reply of `size` bytes to the round's uploaded bytes."""
         self._up += size
 
     def accepted(self, client: int) -> None:
@@ -97,7 +97,7 @@ class RoundLog:
         self._accepted.append(client)
 
     def acknowledged(self, reply: Reply) -> None:
-        """Record a reply that the server does not keep; one to a query counts as accepted, once in a round."""
+        """Record a reply that the server does not store; a reply to a query counts as accepted, once per round."""
         if is_query(reply.kind) and reply.client not in self._accepted:
             self._accepted.append(reply.client)
 
@@ -108,7 +108,7 @@ class RoundLog:
         self._unused.append({"client": client, "why": why})
 
     def begun_anew(self) -> None:
-        """Record that the replies so far do not count, because the round has begun anew."""
+        """Discard the accepted replies recorded so far, because the round has been restarted."""
         self._accepted.clear()
 
     def refused(self, client: int, why: str, malicious: bool = False, final: bool = False) -> None:
@@ -118,7 +118,7 @@ class RoundLog:
             self._refused.append(entry)
 
     def resumed(self, excluded: Mapping[int, str]) -> None:
-        """Record excluded clients, and the reasons, that a crash has kept out of the file."""
+        """After a resume, record the excluded clients, with their reasons, that a crash kept out of the file."""
         known = set() if self._path is None else {each["client"] for each in excluded_clients(self._path.parent)}
         for client in sorted(excluded.keys() - known):
             self.refused(client, excluded[client], malicious=True, final=True)
@@ -139,12 +139,12 @@ class RoundLog:
         used: Sequence[Reply] = (),
         weights: Sequence[float] | None = None,
     ) -> None:
-        """Write a round's line.
+        """Publish a completed round, append its line to the log, and start collecting the next round's events.
 
         Args:
             round: number of completed rounds.
-            clock: seconds.
-            state: of the server; like `used` and `weights`, as in `Server.commit`.
+            clock: time on the run's clock, in seconds.
+            state: the server's state; like `used` and `weights`, as in `Server.commit`.
         """
         if self._publish is not None and state is not None:
             self._publish(round, leaf(state, "parameters"), used, weights)
@@ -155,7 +155,7 @@ class RoundLog:
 
 
 def read_rounds(folder: Path) -> list[dict[str, Any]]:
-    """Return the lines of a run's folder, in order."""
+    """Return the entries of a run folder's `rounds.jsonl`, in order."""
     return read_lines(folder / FILE)
 
 

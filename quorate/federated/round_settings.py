@@ -1,4 +1,4 @@
-"""The settings that all federated programs share: keys of [program], and the parts that recipes name beside it."""
+"""The settings that all federated programs share: the keys of [program], and the components that go with it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from quorate.training.outer_optimizers.sgd import Sgd
 T = TypeVar("T")
 AVERAGE, FED_AVG, UNCODED = Sgd(), FedAvg(), Identity()
 DAY = 86_400.0
-"""Seconds."""
+"""Seconds in a day."""
 _MIN_SAMPLES = 2
 
 
@@ -36,7 +36,7 @@ def least_samples(require: Mapping[str, float] | None) -> float:
     """Return the number of samples that a client needs to be selected.
 
     Args:
-        require: of the program's settings.
+        require: the program's `require` setting.
     """
     return (require or {}).get("samples", _MIN_SAMPLES)
 
@@ -46,19 +46,19 @@ class RoundSettings:
     """How the server of a federation trains, whatever its program.
 
     Args:
-        optimizer: of the clients; its state is reset in every round.
-        rounds: updates of the global model.
-        algorithm: of clients and server.
-        outer_optimizer: of the server; the default replaces the global model by the average.
+        optimizer: the clients' optimizer; its state is reset in every round.
+        rounds: number of updates of the global model.
+        algorithm: the federated algorithm of clients and server.
+        outer_optimizer: the server's optimizer; the default replaces the global model with the average.
         selection: chooses the clients that receive a request.
         learning_rate: factor of the clients' learning rate, by round.
         epochs: E, local epochs: passes of a client over its samples in a round.
-        batch: B, samples of a local step; "full": all samples of the client.
+        batch: B, the local batch size; "full": all samples of the client.
         staleness_power: a reply that is s updates of the model old has the weight (1 + s)^-power.
         deadline: seconds after which the server stops waiting for missing replies.
-        require: minimum of the facts that a client must report to be selected, e.g. {samples = 20, memory = 1e9}; two
-            `samples` if it names none, because the server can compute a single one from the update.
-        held_out: share of each client's samples that is excluded from training, and used to test the client's model.
+        require: minimum values that a client must report to be selected, e.g. {samples = 20, memory = 1e9}. `samples`
+            defaults to 2, because the server can reconstruct a single sample from its update.
+        held_out: fraction of each client's samples that is excluded from training, and used to test the client's model.
         downlink: codec of the model that the server sends to its clients.
         gathering: seconds that the first round waits for enough clients, from when the first one is present; so does
             any round in which no client was present. A restarted server waits as long for the clients that it knew.
@@ -95,13 +95,16 @@ class RoundSettings:
             raise RecipeError(f"`rounds` must be at least 1; got {self.rounds}", "rounds = 100")
         if not 0 <= self.held_out < 1:
             raise RecipeError(
-                f"`held_out` is the share of a client's samples that it is tested on, in [0, 1); got {self.held_out}",
+                "`held_out` is the fraction of a client's samples that it is tested on, in [0, 1); got"
+                f" {self.held_out}",
                 "held_out = 0.2",
             )
         if self.deadline <= 0:
             raise RecipeError(f"`deadline` is in seconds, above 0; got {self.deadline}", 'deadline = "60 s"')
         if self.staleness_power < 0:
-            raise RecipeError(f"`staleness_power` is not negative; got {self.staleness_power}", "staleness_power = 0.5")
+            raise RecipeError(
+                f"`staleness_power` must not be negative; got {self.staleness_power}", "staleness_power = 0.5"
+            )
         for name, example in (("audits", "audits = 1"), ("tolerance", "tolerance = 0.01")):
             if not 0 <= getattr(self, name) < math.inf:
                 raise RecipeError(f"`{name}` must be finite and not negative; got {getattr(self, name)}", example)
@@ -118,14 +121,14 @@ class RoundSettings:
         return LocalSettings(self.optimizer, self.epochs, self.batch)
 
     def staleness_weight(self, staleness: int) -> float:
-        """Return the weight of a reply that is so many updates of the model old."""
+        """Return the weight of a reply that is `staleness` model updates old."""
         return float((1 + staleness) ** -self.staleness_power)
 
 
 def with_round_settings(function: Callable[..., T]) -> Callable[..., T]:
-    """Replace the argument `settings` of a program, or of its plan, by the fields of `RoundSettings`.
+    """Decorate a program, or its plan, to take the fields of `RoundSettings` in place of its argument `settings`.
 
-    So the program declares its own settings only, while a recipe writes all of them in one table.
+    The program then declares only its own settings, while a recipe writes all of them in one table.
     """
     common = {each.name: each for each in fields(RoundSettings)}
     signature, hints = inspect.signature(function), get_type_hints(function, include_extras=True)

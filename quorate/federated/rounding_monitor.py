@@ -46,7 +46,7 @@ class RoundingMonitor:
         self._warned = False
 
     def observe(self, round: int, total: Tensor, encoding: FixedPoint, factors: Sequence[int], weight: float) -> None:
-        """Take note of a sum.
+        """Add a round's sum to the rounding-error estimate, and warn if the error has become too large.
 
         Args:
             total: (d,), the sum of the encoded updates.
@@ -76,7 +76,7 @@ class RoundingMonitor:
         more_bits = "`bits = 32`, or " if settings.bits < 32 else ""
         text = (
             f"round {round + 1}: with `bits` = {settings.bits}, secure aggregation rounds the mean update to multiples"
-            f" of {resolution:.2g}, and {effect}; begin anew with {more_bits}a smaller `{name}` than"
+            f" of {resolution:.2g}, and {effect}; start a new run with {more_bits}a smaller `{name}` than"
             f" {getattr(settings, name):g} in [privacy]"
         )
         warnings.warn(QuorateWarning(text), stacklevel=2)

@@ -21,16 +21,16 @@ from quorate.federated.algorithms import Averaging, Outcome, Work
 from quorate.federated.local import Local
 
 FIRST, SAMPLES = "first", "samples"
-"""Numbers of a request: where its range begins, and how many samples it has; a reply repeats the latter."""
+"""Keys in a request's `numbers`: the start of its range, and its sample count; a reply repeats the count."""
 _FARTHEST = 2.0**53  # up to which a float holds whole numbers
 
 
 @dataclass(frozen=True)
 class SampleGradient(Averaging):
-    """Compute the mean gradient over the samples of a request, at the parameters that it brings.
+    """Compute the mean gradient over a request's samples, at the parameters sent with the request.
 
     Args:
-        largest: number of samples that a request has at most.
+        largest: maximum number of samples per request.
     """
 
     largest: int
@@ -52,7 +52,7 @@ class SampleGradient(Averaging):
 
 
 def shuffled(samples: Tensor, first: int, count: int, rand: Rand) -> Tensor:
-    """Return a range (count,) of the endless order of samples (n,), which is a new permutation in each epoch."""
+    """Return `count` samples, from position `first`, of an endless stream that reshuffles `samples` (n,) each epoch."""
     n, pieces = len(samples), list[Tensor]()
     end = first + count
     while first < end:

@@ -42,7 +42,7 @@ T = TypeVar("T")
 _POLL = 1.0  # seconds between two looks at clients that are busy
 _ANNOUNCEMENT = "announcement"  # of the protocol, as clients remember it
 _SUM = "sum"  # what the server has asked key holders to reveal, as it is found after a crash
-_REASONS = 3  # that an error message lists
+_REASONS = 3  # number of refusals that an error message lists
 _LEAST_LEVELS = {8: 1, 16: 1, 32: 2**10}  # of a weighted mean, by bits; stochastic rounding needs fewer
 
 
@@ -50,12 +50,12 @@ class SecureRounds:
     """Prepares clients, and reveals the sum of their updates.
 
     Args:
-        server: the engine's.
+        server: the engine's `Server`.
         protected: how updates are encoded and protected.
-        patience: seconds that the clients of a protocol's request have to reply.
-        most: number of updates in a sum, at most.
-        discounted: updates may have weights by their staleness.
-        accept: accepts or rejects a reply to a training request, and returns whether it was accepted.
+        patience: seconds that clients have to reply to a protocol request.
+        most: maximum number of updates in a sum.
+        discounted: whether updates may be weighted by their staleness.
+        accept: function that accepts or rejects a reply to a training request, and returns whether it was accepted.
     """
 
     def __init__(
@@ -95,12 +95,12 @@ class SecureRounds:
             self._server.acknowledge(reply)  # it is late
 
     async def prepare(self, round: int, clients: Sequence[int]) -> Sequence[int]:
-        """Prepare clients to protect their updates, and return those that can.
+        """Set up clients for secure aggregation, and return the clients that can take part.
 
-        Unless `per_round`, this is done once. Later calls look after members that have lost their keys.
+        Unless `per_round`, this is done once. Later calls handle members that have lost their keys.
 
         Raises:
-            NotRecoverable: if too few can.
+            NotRecoverable: if too few clients can take part.
         """
         await self._introduce(round)
         if self._announcement and not self.per_round:
@@ -127,13 +127,14 @@ class SecureRounds:
         return True
 
     def _announce(self, announcement: Mapping[str, Message]) -> None:
+        """Use a new protocol announcement for training requests, and store it durably unless it is per round."""
         self._announcement, self._last = announcement, None
         if not self.per_round:
             announced = {name: message[0].numpy().tobytes().hex() for name, message in announcement.items()}
             self._server.note(_ANNOUNCEMENT, json.dumps(announced))
 
     async def _renew(self, round: int) -> None:
-        """Replace what key holders have lost."""
+        """Renew the announcement if key holders have lost their keys or are gone."""
         protocol, server = self._protected.protocol, self._server
         holders, gone = protocol.identities(self._announcement), server.gone()
         keys = {holder: server.facts(holder).get(IDENTITY) for holder in holders}
@@ -151,7 +152,7 @@ class SecureRounds:
         self.backlog.uncertain = False
 
     async def _introduce(self, round: int) -> None:
-        """Let all clients know the new keys of those that have lost theirs, signed by their certificates."""
+        """Send all clients the new, certificate-signed public keys of clients that have lost their old ones."""
         steps = self._cards.introduce()
         with suppress(StopIteration):
             phase = next(steps)
@@ -159,14 +160,14 @@ class SecureRounds:
                 phase = steps.send(await self._carry_out(phase, round))
 
     def settled(self, reply: Reply) -> bool | None:
-        """Return whether a reply was accepted, if that was decided before the program received it."""
+        """Remove and return the early decision on whether a reply was accepted; None if it has not been decided."""
         return self._settled.pop((reply.client, reply.round), None)
 
     def request(self, request: Request, clients: Collection[int] = ()) -> Request:
-        """Return a training request with what clients need to protect their updates; the same one for a round.
+        """Return a training request with the data that clients need to protect their updates, constant within a round.
 
         Args:
-            clients: those that receive it.
+            clients: the clients that receive the request.
         """
         if self._last is None or self._last[0] is not request.tensors:
             self._last = request.tensors, {**request.tensors, **self._announcement}
@@ -193,7 +194,7 @@ class SecureRounds:
 
         Args:
             round: number of the round, or version of the model.
-            replies: accepted ones.
+            replies: the accepted replies.
             discounts: factors of their weights, in (0, 1]; rounded to multiples of 1 / MAX_WEIGHT.
 
         Raises:
@@ -233,7 +234,7 @@ class SecureRounds:
         return Revealed(updates, loss, measure, counts, most * sum(own), invalid)
 
     def _note_sum(self, round: int, replies: Sequence[Reply]) -> None:
-        """Store which replies are summed; see `interrupted`."""
+        """Durably store which replies are being summed, so that the sum can be continued after a crash."""
         uploads = [[each.client, each.round] for each in replies]
         self._server.note(_SUM, json.dumps({"round": round, "uploads": uploads}))
 
@@ -262,11 +263,12 @@ class SecureRounds:
             )
 
     def _explained(self, problem: str) -> str:
+        """Append the clients' most recent refusals to an error message."""
         last = "; ".join(self._reasons[-_REASONS:])
         return f"{problem}; the last refusals: {last}" if last else problem
 
     async def _run(self, steps: Steps[T], round: int) -> T:
-        """Carry out a protocol's requests to its end."""
+        """Run all phases of a protocol's generator, and return its result."""
         replies: Replies | None = None
         try:
             while True:

@@ -53,11 +53,11 @@ _STATISTICS = ("samples", "losses", "seconds", "rates", "times", "since")  # the
 
 
 class _Validated(NamedTuple):
-    """A reply without an error.
+    """A reply that has passed validation.
 
     Args:
-        decoded: its updates (d,), by name, if they are in the cache.
-        norm: the length of its `update`; inf if it has none.
+        decoded: the reply's decoded updates (d,) by name, if they are cached.
+        norm: the L2 norm of the reply's `update`; inf if it has none.
     """
 
     reply: Reply
@@ -73,7 +73,7 @@ class ServerModel:
         uplink: codecs of the clients' updates, and their aggregator.
         downlink: codecs of the broadcast.
         algorithm: computes the pseudo-gradient from the aggregate.
-        optimizer: the outer optimizer, which steps with it.
+        optimizer: the outer optimizer, which steps with the pseudo-gradient.
         size: number of clients.
         expected: number of replies in an update, which differential privacy divides by.
 
@@ -132,7 +132,7 @@ class ServerModel:
         }
 
     def load(self, state: Tree) -> None:
-        """Continue from a state that `state` returned; its tensors are given away."""
+        """Restore a state that `state` returned, taking ownership of its tensors."""
         given = leaf(state, "parameters")
         if given is not self._initial:
             given = align(given) if is_large_update(given) else given.clone()
@@ -167,7 +167,9 @@ class ServerModel:
         return messages
 
     def _lend(self) -> Tensor:
-        """Return the parameters without a copy; `_loan` tells whether the result, or any view of it, is still used."""
+        """Return the parameters without a copy; `_loan` tracks whether the result, or any view of it, is still in
+        use.
+        """
         if self.parameters.device.type != "cpu":
             return self.parameters.clone()
         if self._loan() is not None:
@@ -177,7 +179,7 @@ class ServerModel:
         return torch.from_numpy(array).view(self.parameters.dtype)
 
     def _own_parameters(self) -> None:
-        """Copy the parameters if others read them."""
+        """Copy the parameters if they are shared with other readers, so that they can be modified in place."""
         if self.parameters is self._initial or self._loan() is not None:
             self.parameters, self._loan = self.parameters.clone(), lambda: None
 
@@ -220,7 +222,7 @@ class ServerModel:
         return None
 
     def _validate_protected(self, reply: Reply) -> str | None:
-        """Return why a protected reply can't be used; what it holds is not known."""
+        """Check the weight and shapes of a protected reply, whose content is hidden; return the problem, or None."""
         assert self._protected is not None
         if not 0 < reply.numbers.get(WEIGHT, math.nan) <= 1:
             return f"its `{WEIGHT}` is {reply.numbers.get(WEIGHT)}"
@@ -232,12 +234,12 @@ class ServerModel:
         return None if _fits(message, like) else f"its `{NAME}` is {described(message)}, not {described(like)}"
 
     def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
-        """Return whether updates like this one are read from the replies' files in pieces."""
+        """Return whether updates shaped like `like` are read from the replies' files in chunks."""
         is_plain = is_large_update(like) and isinstance(self._uplink.codec, Identity)
         return is_plain and all(isinstance(reply, ReplyInFile) for reply in replies)
 
     def _cached(self, reply: Reply, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the decoded updates of a reply if they are to be kept until the end of the round, else {}."""
+        """Reserve cache space for a reply's decoded updates and return them; {} if they should not be cached."""
         codec = self._uplink.codec
         if isinstance(codec, Identity):
             return {}  # decoding costs nothing
@@ -260,10 +262,11 @@ class ServerModel:
         return [count * discount for count, discount in zip(counts, discounts or [1] * len(counts), strict=True)]
 
     def measured(self, replies: Sequence[Reply], revealed: Revealed | None) -> float:
-        """Return the clients' mean or pooled measure of the model that they received; nan if they have none.
+        """Return the clients' mean or pooled metric of the model that they received; nan if they report none.
 
         Args:
-            revealed: of protected updates, whose measures are summed, too.
+            revealed: the revealed sum of protected updates, which includes their metrics; None without secure
+                aggregation.
         """
         if revealed is not None:
             return revealed.measure
@@ -281,9 +284,9 @@ class ServerModel:
         """Aggregate replies in the order given, and update the global model.
 
         Args:
-            replies: validated, at least one.
+            replies: validated replies, at least one.
             discounts: factors of their weights, not all 0; None for 1.
-            damped: discounts shorten the step, instead of moving weight to other replies.
+            damped: whether discounts shorten the step, instead of moving weight to other replies.
             revealed: the mean of protected updates.
 
         Returns:
@@ -333,8 +336,8 @@ class ServerModel:
         """Aggregate whole updates, step the model, and return the metrics of the step; see `update`.
 
         Args:
-            weights: Those of the replies, which sum to 1.
-            share: The part of the replies' weight that their discounts leave.
+            weights: The weights of the replies, which sum to 1.
+            share: The fraction of the replies' weight that remains after their discounts.
         """
         private, factors, lengths = self._private, weights, list[float]()
         if private is not None and revealed is None:
@@ -372,7 +375,7 @@ class ServerModel:
         return {"step_norm": math.hypot(*(float(piece.norm()) for piece in pieces)), **noted}
 
     def _steps_in_pieces(self, replies: Sequence[Reply]) -> bool:
-        """Return whether each piece of the sum can change the parameters at once, as in plain federated averaging."""
+        """Return whether the model can be updated chunk by chunk during summation, as in plain federated averaging."""
         return (
             type(self._optimizer) is Sgd
             and getattr(self._algorithm.server, "__func__", None) is Averaging.server
@@ -384,7 +387,7 @@ class ServerModel:
         )
 
     def _step_in_pieces(self, replies: Sequence[Reply], weights: Sequence[float], factor: float) -> float:
-        """Step the model like `_step`, but without memory for the sum, and return the length of the step."""
+        """Update the model like `_step`, but chunk by chunk without storing the sum, and return the step's norm."""
         at, lengths = StepContext(self._round, 0, self._size, self._training.rand), list[float]()
         first_buffer = len(self.parameters) - self._training.layout.buffers
         for number, piece in enumerate(self._sum_pieces(_UPDATE, replies, weights)):
@@ -400,7 +403,7 @@ class ServerModel:
         return sum_pieces(cast(Sequence[ReplyInFile], replies), weights, name, self._templates[name])
 
     def _norm(self, reply: Reply) -> float:
-        """Return the length of an update, also of one that was accepted before a crash."""
+        """Return the L2 norm of a reply's update, decoding it again if the reply was accepted before a crash."""
         if (found := self._validated.get((reply.client, reply.round))) is not None:
             return found.norm
         return float(self.decode(reply).norm())
@@ -441,7 +444,7 @@ class ServerModel:
         return total
 
     def _decoded(self, name: str, reply: Reply) -> Tensor | None:
-        """Take an update out of the cache; None if this very reply has none there."""
+        """Remove and return a reply's decoded update from the cache; None if it is not cached."""
         validated = self._validated.get((reply.client, reply.round))
         return validated.decoded.pop(name, None) if validated is not None and validated.reply is reply else None
 
@@ -450,7 +453,7 @@ class ServerModel:
 
 
 def _without_views(state: Tree, tensor: Tensor) -> Tree:
-    """Return a state with copies of those of its tensors that share memory with a read-only one."""
+    """Return `state` with clones in place of any tensors that share storage with `tensor`."""
     address = tensor.untyped_storage().data_ptr()
     return map_tree(lambda each: each.clone() if each.untyped_storage().data_ptr() == address else each, state)
 
@@ -468,7 +471,7 @@ def _fits(message: Message, limits: Message) -> bool:
 
 
 def _adds_all_entries(codec: Codec, d: int) -> bool:
-    """Return whether `codec.add` gives the bits of decoding an update (d,) and adding it.
+    """Return whether `codec.add` is bit-identical to decoding an update (d,) and then adding it.
 
     Sparse messages are added entry by entry instead, in O(k), and rounded otherwise; so are scaled ones.
     """

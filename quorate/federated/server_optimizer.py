@@ -17,8 +17,9 @@ class ServerOptimizer:
     """An optimizer as an `OuterOptimizer`, whose pseudo-gradient is the mean gradient.
 
     Args:
-        update: its step.
-        learning_rate: factor of its learning rate, as for one worker: the batch does not depend on the clients' number.
+        update: the optimizer's step function.
+        learning_rate: learning-rate schedule, as for one worker: the batch size does not depend on the number of
+            clients.
     """
 
     update: Update

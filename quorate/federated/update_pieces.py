@@ -16,7 +16,7 @@ from quorate.core.memory import scale_size
 from quorate.core.missing_gradients import empty_sum, mark
 
 PIECE = 1 << 18
-"""Number of entries of a piece: it fits into the processor's cache, and is a multiple of every vector width."""
+"""Number of elements per chunk: it fits into the processor's cache, and is a multiple of every vector width."""
 LARGE_BYTES = 1 << 24
 """The size above which an update is read in pieces."""
 
@@ -26,23 +26,23 @@ class ReplyInFile(Protocol):
     """A reply whose tensors are in a file."""
 
     def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
-        """Fill a tensor (n,) with the entries of a message's first tensor from `start` on, and return it."""
+        """Fill `out` (n,) with the elements of a message's first tensor from index `start` on, and return it."""
 
 
 def is_large_update(like: Tensor) -> bool:
-    """Return whether updates like this one (d,) are worth reading in pieces."""
+    """Return whether updates shaped like `like` (d,) are large enough to be read in chunks."""
     return scale_size(like.numel() * like.element_size()) > LARGE_BYTES
 
 
 def read_pieces(reply: ReplyInFile, name: str, like: Tensor) -> Iterator[Tensor]:
-    """Yield the pieces of an update (d,); each one overwrites the one before."""
+    """Yield an update (d,) in chunks that all reuse one buffer."""
     buffer = like.new_empty(PIECE)
     for start in range(0, len(like), PIECE):
         yield reply.read_piece(name, start, buffer[: len(like) - start])
 
 
 def sum_pieces(replies: Sequence[ReplyInFile], weights: Sequence[float], name: str, like: Tensor) -> Iterator[Tensor]:
-    """Yield the pieces of the weighted sum of updates (d,), in the order given; each one overwrites the one before."""
+    """Yield the weighted sum of updates (d,), added in the given order, in chunks that all reuse one buffer."""
     total, buffer = empty_sum(like[:PIECE]), like.new_empty(PIECE)
     for start in range(0, len(like), PIECE):
         piece = mark(total[: len(like) - start])
@@ -52,7 +52,7 @@ def sum_pieces(replies: Sequence[ReplyInFile], weights: Sequence[float], name: s
 
 
 def measure_square(pieces: Iterable[Tensor]) -> float | None:
-    """Return the squared length of a vector, which may overflow; None if an entry is NaN or infinite."""
+    """Return the squared L2 norm of a vector given in chunks, which may overflow; None if an element is not finite."""
     total = 0.0
     for piece in pieces:
         square = float(torch.vdot(piece, piece).real)

@@ -66,6 +66,7 @@ class UploadAuditor:
             return f"no correct client can have sent it: {error.problem}"
 
     def _recompute(self, reply: Reply, request: Request, transcript: bytes) -> str | None:
+        """Unseal the opening, recompute the upload, and return how the given upload differs; None if it matches."""
         clients, protected, openings = self.clients, self.clients.protected, self.clients.openings
         assert protected is not None
         assert openings is not None
@@ -138,7 +139,7 @@ class SimulatedAuditors:
 def _repeat_masks(
     protected: ProtectedUpdates, request: Request, make_view: Callable[[], Participant]
 ) -> Sequence[Tensor]:
-    """Return the upload that a client would have made of zeros: its masks, followed by what removes them."""
+    """Reproduce a client's masks by protecting an all-zero update; the last tensor is the data that removes them."""
     zeros = tuple(torch.zeros_like(each) for each in protected.words)
     announcement = {name: request.tensors[name] for name in protected.announcement}
     try:

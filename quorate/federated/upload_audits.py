@@ -22,7 +22,7 @@ from quorate.privacy.secure_aggregation import Phase, Replies
 from quorate.privacy.secure_aggregation._openings import record_phase
 
 FORGED = "audited, its auditor does not confirm the upload"
-"""All that the server knows about a forgery."""
+"""The rejection reason for a forged upload; the server learns nothing more about the forgery."""
 _DRAWN, _TRANSCRIPTS = "drawn for an audit", "transcripts for auditors"  # notes that survive a crash
 
 
@@ -40,7 +40,7 @@ class Auditors(Protocol):
 
 
 class UploadAudits:
-    """Draws the masked uploads that are audited.
+    """Randomly selects masked uploads, and asks the clients' auditors to check them.
 
     Args:
         server: The engine's server.
@@ -90,11 +90,12 @@ class UploadAudits:
         return None
 
     def _note_drawn(self, clients: set[int]) -> None:
+        """Durably store the clients that were selected for an audit and have not been confirmed yet."""
         self._drawn = clients
         self._server.note(_DRAWN, json.dumps(sorted(clients)))
 
     def _digest(self, request: Request) -> bytes:
-        """Return the digest of a request, which most clients of a round share."""
+        """Return a request's digest, caching the last one since most clients of a round share it."""
         rest = replace(request, tensors={})
         if self._last is None or self._last[0] is not request.tensors or self._last[1] != rest:
             self._last = request.tensors, rest, digest_request(request)

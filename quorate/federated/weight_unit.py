@@ -25,8 +25,9 @@ class WeightUnit:
 
     Args:
         server: The engine's server.
-        protected: determines the weights.
-        mixes_rounds: a sum may hold updates of earlier rounds, so that the unit can't follow the selected clients.
+        protected: the encoding of protected updates, which determines the weights.
+        mixes_rounds: whether a sum may hold updates of earlier rounds, so that the unit can't adapt to the selected
+            clients.
     """
 
     def __init__(self, server: Server, protected: ProtectedUpdates, mixes_rounds: bool) -> None:
@@ -37,7 +38,7 @@ class WeightUnit:
         self._heaviest: tuple[int, float] | None = noted.get("heaviest")  # a client, and its samples
 
     def fix(self, round: int, selected: Collection[int] = ()) -> float:
-        """Return the unit of a round; the first call chooses it.
+        """Return a round's weight unit, choosing and storing it on the first call.
 
         Args:
             selected: the clients that receive the round's first request.
@@ -48,7 +49,7 @@ class WeightUnit:
         return self._unit
 
     def reset(self) -> None:
-        """Let the next call of `fix` choose again, because the round begins anew."""
+        """Let the next call of `fix` choose the unit again, because the round is restarted."""
         self._round = None
         self._store()
 
@@ -56,6 +57,7 @@ class WeightUnit:
         self._server.note(UNIT, json.dumps({"round": self._round, "unit": self._unit, "heaviest": self._heaviest}))
 
     def _choose(self, selected: Collection[int]) -> float:
+        """Compute the weight unit from the clients' reported sample counts and the `selected` clients."""
         samples = {client: count for client in range(self._server.size) if (count := self._samples(client))}
         if self._heaviest is not None:  # it may not have reconnected since a crash
             samples.setdefault(*self._heaviest)

@@ -17,10 +17,14 @@ EXAMPLES = {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}
         ({"privacy": {"noise_multiplier": 1.0}}, "without `clip_norm` protects nobody", "clip_norm = 1.0"),
         ({"privacy": {"example_noise_multiplier": 1.0}}, "protects no example", "example_clip_norm"),
         ({"privacy": {"max_epsilon": 1.0}}, "limits nothing without noise", "noise_multiplier"),
-        ({"privacy": {"clip_quantile": 0.5}}, "has no first value", "clip_norm = 0.1"),
+        ({"privacy": {"clip_quantile": 0.5}}, "has no initial value", "clip_norm = 0.1"),
         ({"privacy": {**NOISE, "clip_quantile": 0.5, "noise": "tree"}}, 'noise = "tree" rules that out', "leave out"),
         ({"privacy": {**SUMS, "clip_quantile": 0.5}}, "secure aggregation rules that out", "leave out"),
-        ({"privacy": NOISE, "aggregator": {"name": "median", "f": 1}}, "move another aggregate by more", '"mean"'),
+        (
+            {"privacy": NOISE, "aggregator": {"name": "median", "f": 1}},
+            "not on the result of other aggregators",
+            '"mean"',
+        ),
         ({"privacy": NOISE, "algorithm": {"name": "scaffold"}}, "`scaffold` computes more", '"fed_avg"'),
         ({"privacy": NOISE, "algorithm": {"name": "fed_nova"}}, "`fed_nova` computes more", '"fed_avg"'),
         ({"privacy": NOISE, "selection": {"name": "weighted"}}, "selects clients by their data", '"poisson"'),
@@ -30,7 +34,7 @@ EXAMPLES = {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}
         ({"privacy": {**SUMS, "noise": "local"}}, "longer than secure aggregation can encode", '"distributed"'),
         ({"privacy": {**NOISE, "clip_norm": float("inf")}}, "must be a finite number", "clip_norm = 1.0"),
         ({"privacy": EXAMPLES, "selection": {"name": "power_of_choice"}}, "by their losses", '"uniform"'),
-        ({"privacy": NOISE, "program": {"late": "buffer"}}, "may hold two of a client", 'late = "drop"'),
+        ({"privacy": NOISE, "program": {"late": "buffer"}}, "may hold two updates of one client", 'late = "drop"'),
         ({"selection": {"name": "poisson"}}, "only synchronous rounds with noise", '"uniform"'),
         ({"privacy": SUMS, "selection": {"name": "poisson"}}, "fewer clients than secure aggregation", '"uniform"'),
         (
@@ -61,7 +65,7 @@ def test_an_asynchronous_server_needs_noise_that_assumes_no_sampling(tmp_path):
         .replace("cohort = 4", "concurrency = 4\nbuffer = 3")
     )
     path.write_text(text)
-    with pytest.raises(RecipeError, match="two of a client"):
+    with pytest.raises(RecipeError, match="two updates of one client"):
         load(path).plan(12)
     path.write_text(text.replace("clip_norm = 1.0", 'clip_norm = 1.0\nnoise = "tree"'))
     assert "private clients" in dict(load(path).plan(12).summary)

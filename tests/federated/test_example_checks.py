@@ -65,7 +65,7 @@ DISTINCT = {
 @pytest.mark.parametrize("name", REPEATING)
 def test_data_that_repeat_an_example_are_refused(name):
     training = training_of(REPEATING[name]())
-    with pytest.raises(RecipeError, match="once at most"):
+    with pytest.raises(RecipeError, match="at most once"):
         check_examples(training, SETTINGS, 4)
     check_examples(training, PrivacySettings(example_clip_norm=1.0), 4)  # clipping alone promises nothing
 
@@ -97,5 +97,5 @@ def test_a_client_refuses_by_itself_before_it_is_charged():
 
     training, uplink = training_of(Subset(ROWS, TWICE)), Exchange(privacy=Privacy(SETTINGS, own_budget=NoBudget()))
     client = Client(training, FedAvg(), LocalSettings(Optimizer("sgd", {"lr": 0.1})), uplink, Exchange(), 2)
-    with pytest.raises(RecipeError, match="once at most"):
+    with pytest.raises(RecipeError, match="at most once"):
         client(ClientTask(0, {}, Request(0, {"parameters": (training.initial(),)}, {}), training.shards[0]))

@@ -119,7 +119,7 @@ def test_a_loss_is_no_accuracy(tmp_path):
     assert (found["federated"]["clients"], found["federated"]["mean"]) == (2, 0.5)
     assert found["notes"] == [
         "evaluate: client 2: it has measured its loss, not its accuracy: compare its targets",
-        "evaluate: client 3: its accuracy is -11.2, which none can be",
+        "evaluate: client 3: its accuracy is -11.2, which is impossible",
     ]
 
 

@@ -320,5 +320,5 @@ def test_what_cannot_be_audited_is_refused(changes, says):
 
 def test_check_says_who_learns_what_and_which_forgeries_pass():
     text = "\n".join(text for _, text in described(make_recipe("pairwise", program={"tolerance": 0.01}), "readers"))
-    for fact in ("whether an auditor confirms", "counts as a neighbour", "up to 0.01 of its length", "no third party"):
+    for fact in ("whether an auditor confirms", "counts as a neighbour", "up to 1% of its norm", "no third party"):
         assert fact in text

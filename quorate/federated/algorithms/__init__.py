@@ -27,7 +27,7 @@ class Outcome(NamedTuple):
     Args:
         memory: the client's state until its next round; it never leaves the client.
         updates: (d,) or shorter tensors by name, as `says` declares; each one is encoded, and sent to the server.
-        numbers: further numbers for the server, e.g. an effective number of steps.
+        numbers: additional scalars for the server, e.g. an effective number of steps.
     """
 
     memory: Tree
@@ -40,11 +40,11 @@ Work = Generator[LocalWork, Trained, Outcome]
 
 @dataclass(frozen=True)
 class Donated(Trained):
-    """A result of local work whose parameters nobody but the algorithm reads, so that it may overwrite them."""
+    """A local training result whose parameters only the algorithm reads, so that it may overwrite them in place."""
 
 
 def compute_update(start: Tensor, trained: Trained) -> Tensor:
-    """Return the start (d,) minus the trained parameters, in the memory of these if they are `Donated`."""
+    """Return `start` (d,) minus the trained parameters, reusing their memory if `trained` is `Donated`."""
     if isinstance(trained, Donated):
         return torch.sub(start, trained.parameters, out=trained.parameters)
     return start - trained.parameters
@@ -55,9 +55,9 @@ class Combined(NamedTuple):
 
     Args:
         updates: the aggregated updates, by name.
-        weights: (m,), of the replies; they sum to 1.
-        numbers: of each reply.
-        clients: number of all clients, selected or not.
+        weights: (m,) weights of the replies; they sum to 1.
+        numbers: the scalars reported in each reply.
+        clients: total number of clients, selected or not.
     """
 
     updates: Mapping[str, Tensor]
@@ -70,10 +70,10 @@ class Algorithm(Protocol):
     """The client's and the server's half of a federated algorithm."""
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
-        """Refuse settings of clients that the algorithm can't use, and a model, where the layout is known.
+        """Reject client settings that the algorithm can't use, and also an unsuitable model if `layout` is given.
 
         Raises:
-            RecipeError: with settings that it can use.
+            RecipeError: with a hint that names usable settings.
         """
 
     def init(self, parameters: Tensor) -> Tree:
@@ -83,16 +83,18 @@ class Algorithm(Protocol):
         """Return the tensors that clients receive, by name."""
 
     def says(self, parameters: Tensor, layout: Layout) -> Mapping[str, Tensor]:
-        """Return tensors with the shapes and dtypes of the clients' updates, by name."""
+        """Return template tensors that have the shapes and dtypes of the clients' updates, by name."""
 
     def tells(self) -> Sequence[str]:
-        """Return the names of numbers that a reply must hold besides the common ones, finite and not negative."""
+        """Return the names of extra scalars that each reply must contain; their values must be finite and
+        non-negative.
+        """
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Train in one round.
+        """Train one client for one round.
 
         Args:
-            memory: of the client's last `Outcome` that was accepted; {} in its first round.
+            memory: the memory from the client's last accepted `Outcome`; {} in its first round.
             given: the decoded broadcast; read-only.
         """
 
@@ -107,7 +109,7 @@ class Algorithm(Protocol):
 
 
 class Averaging:
-    """The defaults of most algorithms: the server broadcasts the parameters, and averages updates by samples."""
+    """Defaults for most algorithms: the server broadcasts the parameters, and averages updates by sample count."""
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
         """Accept all settings and models."""
@@ -122,7 +124,7 @@ class Averaging:
         return {"update": parameters}
 
     def buffers(self, like: Tensor, layout: Layout) -> int:
-        """Return how many last entries of an update like this one are a model's buffers."""
+        """Return how many trailing elements of an update shaped like `like` are model buffers."""
         return layout.buffers if len(like) == layout.numel else 0
 
     def tells(self) -> Sequence[str]:

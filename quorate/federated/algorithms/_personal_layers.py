@@ -26,7 +26,7 @@ class PersonalLayers(Averaging):
             "2.bias"; None: the last layer.
 
     Raises:
-        RecipeError: if none is named.
+        RecipeError: if `personal_layers` is empty.
     """
 
     personal_layers: tuple[str, ...] | None = None
@@ -38,12 +38,12 @@ class PersonalLayers(Averaging):
             )
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
-        """Refuse names that the model lacks, and a model without shared layers."""
+        """Reject layer names that the model does not have, and a model without shared layers."""
         if layout is not None:
             self.places(layout)
 
     def places(self, layout: Layout) -> tuple[Places, Places]:
-        """Return the slices of (d,) with the shared parameters, and those with the personal ones.
+        """Return the slices of the flat parameter vector (d,) that are shared, and the slices that are personal.
 
         Raises:
             RecipeError: if no parameter has such a name, or none would be shared.
@@ -96,16 +96,17 @@ class PersonalLayers(Averaging):
 
 
 def taken(parameters: Tensor, places: Places) -> Tensor:
-    """Return a copy of some slices of (d,) as one tensor."""
+    """Concatenate the given slices of a flat vector (d,) into a new tensor."""
     return torch.cat([parameters[place] for place in places])
 
 
 def put(parameters: Tensor, places: Places, values: Tensor) -> Tensor:
-    """Write values into slices of (d,), in place."""
+    """Write `values` into the given slices of a flat vector (d,) in place, and return the vector."""
     for place, part in zip(places, values.split([place.stop - place.start for place in places]), strict=True):
         parameters[place] = part
     return parameters
 
 
 def _within(name: str, prefix: str) -> bool:
+    """Return whether a dotted parameter name equals `prefix` or lies below it."""
     return name == prefix or name.startswith(f"{prefix}.")

@@ -23,7 +23,7 @@ class Ditto(Averaging):
     """Minimise the client's loss + pull / 2 ||v - server's parameters||^2 over v, the personal model.
 
     Args:
-        pull: lambda of the source; 0: a personal model depends on the client's samples only.
+        pull: regularisation strength, lambda in the paper; 0: a personal model depends on the client's samples only.
         personal_epochs: passes over the samples for the personal model; None: as many as for the global one.
 
     Raises:
@@ -41,7 +41,7 @@ class Ditto(Averaging):
             )
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Train the global model, then the personal one; `loss` and `steps` of the reply are those of the former."""
+        """Train the global model, then the personal model; the reply's `loss` and `steps` refer to the global model."""
         start = given["parameters"]
         own = leaf(memory, "personal") if memory else start
         epochs = local.settings.epochs
@@ -62,7 +62,7 @@ class Ditto(Averaging):
         )
 
     def personal(self, parameters: Tensor, memory: Tree, layout: Layout) -> Tensor:
-        """Return the personal model, if there is one."""
+        """Return the client's personal model, or the global model if it has none yet."""
         return leaf(memory, "personal") if memory else parameters
 
 

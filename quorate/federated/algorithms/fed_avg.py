@@ -32,9 +32,9 @@ from quorate.federated.local import Local
 
 @dataclass(frozen=True)
 class FedAvg(Averaging):
-    """Steps 3 and 4 of a round; `Averaging` has the server's half."""
+    """The client's half of federated averaging (steps 3 and 4 of a round); `Averaging` has the server's half."""
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Train from the server's parameters."""
+        """Train locally, starting from the server's parameters, and return the update."""
         trained = yield local.work(given["parameters"])
         return Outcome(memory, {"update": compute_update(given["parameters"], trained)}, {})

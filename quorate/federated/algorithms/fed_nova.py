@@ -39,7 +39,7 @@ class FedNova(Averaging):
         require_not_negative("mu", self.mu, 0.0)
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
-        """Refuse optimizers whose update is no weighted sum of gradients."""
+        """Reject optimizers whose update is not a known weighted sum of gradients."""
         name, given = settings.optimizer.name, settings.optimizer.settings
         extra = next((key for key in ("dampening", "maximize") if given.get(key, 0) != 0), None)
         if name.lower() != "sgd" or extra:
@@ -61,7 +61,7 @@ class FedNova(Averaging):
         return Outcome(memory, {"update": update}, {"counted_steps": counted})
 
     def counted(self, local: Local, steps: int) -> float:
-        """Return ||a_i||_1: the distance of so many steps with gradient 1 from 0, in units of the learning rate."""
+        """Return ||a_i||_1: how far `steps` steps with a constant gradient of 1 move, in units of the learning rate."""
         settings = local.settings.optimizer.settings
         momentum, nesterov = float(settings.get("momentum", 0)), bool(settings.get("nesterov", False))
         decay = local.settings.optimizer.lr * local.numbers.get("factor", 1.0) * self.mu

@@ -23,8 +23,8 @@ class FedRep(PersonalLayers):
     """Train the personal layers with the shared ones frozen, then the shared ones with the personal ones frozen.
 
     Args:
-        head_epochs: passes over the client's samples for the personal layers, at least 1; the recipe's `epochs` are
-            those for the shared layers, 1 in the source.
+        head_epochs: passes over the client's samples for the personal layers, at least 1. The recipe's `epochs` applies
+            to the shared layers; the paper uses 1.
 
     Raises:
         RecipeError: if a number is out of range.

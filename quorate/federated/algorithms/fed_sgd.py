@@ -23,7 +23,7 @@ class FedSgd(Averaging):
     """The update is the learning rate times the gradient on all samples of the client; `batch` is ignored."""
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
-        """Refuse more than one epoch a round, and other optimizers than plain SGD."""
+        """Reject more than one epoch per round, and any optimizer other than plain SGD."""
         plain_lr(settings.optimizer)
         if settings.epochs != 1:
             raise RecipeError(
@@ -37,5 +37,5 @@ class FedSgd(Averaging):
         return Outcome(memory, {"update": given["parameters"] - trained.parameters}, {})
 
     def weights(self, numbers: Sequence[Mapping[str, float]]) -> Sequence[float]:
-        """Weight a client by its samples; by 0 if it had no time for its step."""
+        """Weight each client by its sample count, or by 0 if it had no time to take its step."""
         return [each["samples"] if each["steps"] else 0.0 for each in numbers]

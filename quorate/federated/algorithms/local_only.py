@@ -19,7 +19,7 @@ from quorate.federated.local import Local
 
 @dataclass(frozen=True)
 class LocalOnly(Averaging):
-    """Neither broadcast nor updates hold any tensor."""
+    """Train each client on its own data only; the broadcast and the updates are empty."""
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
         return {}
@@ -28,7 +28,7 @@ class LocalOnly(Averaging):
         return {}
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Continue with the personal model."""
+        """Continue training the client's personal model, and send no update."""
         trained = yield local.work(leaf(memory, "parameters") if memory else local.initial)
         return Outcome({"parameters": trained.parameters}, {}, {})
 
@@ -36,5 +36,5 @@ class LocalOnly(Averaging):
         return torch.zeros_like(parameters), state
 
     def personal(self, parameters: Tensor, memory: Tree, layout: Layout) -> Tensor:
-        """Return the personal model, if there is one."""
+        """Return the client's personal model, or the global model if it has none yet."""
         return leaf(memory, "parameters") if memory else parameters

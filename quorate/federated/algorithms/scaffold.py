@@ -23,8 +23,8 @@ class Scaffold(Averaging):
     """Step by gradient - c_i + c, where c_i is the control variate of client i, and c the mean of all c_i.
 
     Args:
-        weighted: weight clients by samples, in the model and in c; the total weight of all clients is then estimated
-            from those that have replied so far. False, as in the source: weight them equally.
+        weighted: whether to weight clients by samples, in the model and in c; the total weight of all clients is then
+            estimated from those that have replied so far. False, as in the paper: weight them equally.
     """
 
     weighted: bool = False
@@ -47,7 +47,7 @@ class Scaffold(Averaging):
         return {"update": parameters, "control": parameters}
 
     def tells(self) -> Sequence[str]:
-        """Require whether it is the client's first reply."""
+        """Require each reply to report `first`: whether it is the client's first reply."""
         return ("first",)
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
@@ -79,7 +79,7 @@ class Scaffold(Averaging):
 
 
 def _total_weight(weight: float, clients: float, combined: Combined) -> float:
-    """Return the weight of all clients, if the others are like those known."""
+    """Estimate the total weight of all clients by extrapolating from the `clients` that have replied so far."""
     return weight / clients * combined.clients if clients else 0.0
 
 

@@ -11,7 +11,7 @@ from quorate.core.prng import Rand
 
 
 class Presence(Protocol):
-    """When one client is available; the results are the same in whatever order the times are queried."""
+    """One client's availability over time; the results do not depend on the order of the queries."""
 
     def present(self, time: float) -> bool:
         """Return whether the client is available at a time, in seconds of the run's clock."""

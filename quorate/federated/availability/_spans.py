@@ -38,7 +38,7 @@ class Spans:
         return end if time < end else self._start(place + 1)
 
     def _last_begun(self, time: float) -> int:
-        """Return the number of the last interval that has begun, counted through all periods; -1 if none has."""
+        """Return the index of the last interval that has started by `time`, counting across periods; -1 if none has."""
         n = len(self._starts)
         if self._period == inf:
             return bisect_right(self._starts, time) - 1
@@ -50,12 +50,17 @@ class Spans:
         return place
 
     def _start(self, place: int) -> float:
+        """Return the start time of the interval with index `place`, counting across periods."""
         return self._at(self._starts, place, inf)
 
     def _end(self, place: int) -> float:
+        """Return the end time of the interval with index `place`, counting across periods."""
         return self._at(self._ends, place, -inf)
 
     def _at(self, times: list[float], place: int, beyond: float) -> float:
+        """Return entry `place` of the periodically repeated `times`; without a period, `beyond` if it is out of
+        range.
+        """
         turn, index = divmod(place, len(times))
         if self._period == inf:
             return times[index] if turn == 0 else beyond
@@ -63,7 +68,7 @@ class Spans:
 
 
 def _folded(spans: Sequence[tuple[float, float]], period: float) -> Iterator[tuple[float, float]]:
-    """Yield the parts of [0, period) that repeated intervals cover."""
+    """Wrap periodically repeated intervals into [0, period), splitting those that cross its end."""
     for start, end in spans:
         first = start - floor(start / period) * period
         last = first + min(end - start, period)

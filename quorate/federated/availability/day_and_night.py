@@ -20,10 +20,10 @@ def day_and_night(
     """Draw the time of day at which a client becomes available.
 
     Args:
-        there: seconds of a day in which a client is available.
-        period: seconds of a day.
-        spread: share of the day over which the clients' starting times are spread, in [0, 1]; 1: the expected number of
-            available clients is constant; 0: all clients connect and disconnect together.
+        there: seconds per day during which a client is available.
+        period: length of a day, in seconds.
+        spread: fraction of the day over which the clients' starting times are spread, in [0, 1]; 1: the expected number
+            of available clients is constant; 0: all clients connect and disconnect together.
 
     Raises:
         RecipeError: if a number is out of range.
@@ -34,6 +34,6 @@ def day_and_night(
             'there = "8 h"',
         )
     if not 0 <= spread <= 1:
-        raise RecipeError(f"`spread` is a share of the day, in [0, 1]; got {spread:g}", "spread = 1.0")
+        raise RecipeError(f"`spread` is a fraction of the day, in [0, 1]; got {spread:g}", "spread = 1.0")
     phase = Random(rand.fold("availability", client).seed).random() * spread * period
     return Spans([(phase, phase + there) if there < period else (0.0, period)], period)

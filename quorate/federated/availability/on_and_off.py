@@ -15,8 +15,8 @@ class Switching:
     """The Markov process of one client, from time 0 on, starting in its stationary distribution.
 
     Args:
-        up: mean seconds in which it is available.
-        down: mean seconds in which it is not.
+        up: mean duration of an available period, in seconds.
+        down: mean duration of an unavailable period, in seconds.
     """
 
     def __init__(self, up: float, down: float, chance: Random) -> None:
@@ -31,7 +31,7 @@ class Switching:
         return self._changes[self._so_far(time) + 1]
 
     def _so_far(self, time: float) -> int:
-        """Return the number of changes until a time, after drawing these and the next one."""
+        """Return the number of state changes up to `time`, first sampling them and the next change if necessary."""
         while self._changes[-1] <= time:
             there = self._first == (len(self._changes) % 2 == 1)
             seconds = self._chance.expovariate(1 / (self._up if there else self._down))
@@ -40,14 +40,14 @@ class Switching:
 
 
 def on_and_off(client: int, rand: Rand, *, up: Seconds = 3_600.0, down: Seconds = 3_600.0) -> Switching:
-    """Draw the times of one client, independently of the others.
+    """Create one client's random on/off availability, independently of the other clients.
 
     Args:
-        up: mean seconds in which it is available.
-        down: mean seconds in which it is not.
+        up: mean duration of an available period, in seconds.
+        down: mean duration of an unavailable period, in seconds.
 
     Raises:
-        RecipeError: if one of them is 0.
+        RecipeError: if `up` or `down` is not positive.
     """
     if up <= 0 or down <= 0:
         raise RecipeError(f"`up` and `down` are mean seconds, above 0; got {up:g} and {down:g}", 'up = "1 h"')

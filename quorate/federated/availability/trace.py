@@ -22,11 +22,11 @@ _KEYS = ("client", "from", "until")
 
 
 def trace(client: int, rand: Rand, *, file: Path, folder: Path, repeat: Seconds | None = None) -> Spans:
-    """Return the availability of one client of a file.
+    """Return one client's availability, read from a trace file.
 
     Args:
         file: CSV, with or without a header, or JSON lines.
-        folder: of the recipe; `file` is relative to it.
+        folder: the recipe's folder; `file` is relative to it.
         repeat: seconds after which the trace is repeated; None: never.
 
     Raises:
@@ -40,7 +40,7 @@ def trace(client: int, rand: Rand, *, file: Path, folder: Path, repeat: Seconds 
 
 @lru_cache(maxsize=4)
 def _read(path: Path) -> dict[int, list[tuple[float, float]]]:
-    """Return the intervals (from, until) of every client."""
+    """Read a trace file, and return the intervals (from, until) of every client."""
     found: dict[int, list[tuple[float, float]]] = {}
     for number, cells in _rows(path):
         try:
@@ -58,7 +58,7 @@ def _read(path: Path) -> dict[int, list[tuple[float, float]]]:
 
 
 def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows of a table, or of JSON lines."""
+    """Yield the line number and cells of each row of a CSV or JSON lines file."""
     first = next((text for _, text in read_lines(path) if text.strip()), "")
     if not first.lstrip().startswith("{"):
         yield from read_table(path, _KEYS, header=",".join(_KEYS), decimals=_KEYS, optional=True)
@@ -73,6 +73,7 @@ def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:
 
 
 def _values(cells: Sequence[str]) -> tuple[int, float, float]:
+    """Parse a row's cells as (client, from, until), raising `ValueError` if they are invalid."""
     client, start, end = int(plain_number(cells[0])), float(cells[1]), float(cells[2])
     if client < 0 or len(cells) != len(_KEYS) or not -math.inf < start < end:
         raise ValueError("out of order")

@@ -37,11 +37,11 @@ class Selection(Protocol):
     """A rule that selects clients."""
 
     def __call__(self, candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:
-        """Return `count` different candidates, ascending; all, if there are no more.
+        """Return `count` distinct candidates in ascending order, or all candidates if there are not that many.
 
         Args:
-            candidates: ascending.
-            count: at least 1.
-            rand: the round's stream; equal arguments give the same choice.
-            known: statistics, also of clients that are no candidates.
+            candidates: clients to choose from, in ascending order.
+            count: number of clients to select, at least 1.
+            rand: the round's random stream; equal arguments give the same choice.
+            known: statistics of all clients, including those that are not candidates.
         """

@@ -14,8 +14,8 @@ def draw(candidates: Sequence[int], weights: Sequence[float], count: int, rand: 
     """Draw candidates one after another, each with a probability in proportion to its weight among the remaining ones.
 
     Args:
-        weights: not negative, one for each; candidates of weight 0 come last, in order.
-        count: number to draw; all, if there are no more.
+        weights: one non-negative weight per candidate; candidates of weight 0 come last, in order.
+        count: number of candidates to draw; all are drawn if there are not that many.
 
     Returns:
         The candidates, in the order in which they were drawn.
@@ -31,7 +31,7 @@ def draw(candidates: Sequence[int], weights: Sequence[float], count: int, rand: 
 
 
 def samples(candidates: Sequence[int], known: ClientStatistics) -> list[float]:
-    """Return the number of samples of each candidate; the mean of the others where it is unknown."""
+    """Return each candidate's number of samples, using the mean of the known counts where it is unknown."""
     reported = [known.samples[each] for each in candidates if each in known.samples]
     mean = sum(reported) / len(reported) if reported else 1.0
     return [known.samples.get(each, mean) for each in candidates]

@@ -22,7 +22,7 @@ def by_speed(
     """Select among clients whose last reply took no longer than `within` seconds.
 
     Args:
-        within: seconds, e.g. the program's `deadline`.
+        within: maximum reply time of a fast client in seconds, e.g. the program's `deadline`.
     """
     fast = [client for client in candidates if known.seconds.get(client, 0.0) <= within]
     if len(fast) >= count:

@@ -15,6 +15,6 @@ from quorate.federated.client_selection import ClientStatistics
 
 
 def uniform(candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:
-    """Draw without replacement."""
+    """Select `count` candidates uniformly at random, without replacement."""
     order = torch.randperm(len(candidates), generator=rand.generator())[:count].tolist()
     return sorted(candidates[place] for place in order)

@@ -17,5 +17,5 @@ from quorate.federated.client_selection._draw import draw, samples
 
 
 def weighted(candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:
-    """Draw one after another; a client whose number of samples is unknown is taken to have the mean of the others."""
+    """Select candidates with probability proportional to their sample counts; an unknown count is taken as the mean."""
     return sorted(draw(candidates, samples(candidates, known), count, rand))

@@ -67,7 +67,7 @@ def check_encrypted_proofs(
     if adversary.resample_each_step or proofs.key_holder in adversary.byzantine(adversary.start, size):
         raise RecipeError(
             f"the key holder, client {proofs.key_holder}, is trusted, but may carry out the [attack]",
-            "`ranks` without it in [adversary], and no `resample_each_step`",
+            "`ranks` without the key holder in [adversary], and no `resample_each_step`",
         )
 
 
@@ -89,6 +89,6 @@ def find_proofs(exchange: Exchange | None) -> EncryptedProofs | None:
 
 
 def require_all_steps(exchange: Exchange | None, partial: bool) -> None:
-    """Refuse encrypted proofs of clients that do fewer steps when they are slow."""
+    """Reject encrypted proofs if slow clients may do fewer local steps (`partial`)."""
     if partial and find_proofs(exchange) is not None:
         raise RecipeError("encrypted proofs check all local steps, but slow clients may do fewer", "partial = false")

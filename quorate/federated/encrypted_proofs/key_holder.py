@@ -32,7 +32,7 @@ _COUNTS, _OPENING = "verdicts by client", "last opening"
 
 
 class Verdict(IntEnum):
-    """The key holder's answer to a query. With the last two, it has decrypted nothing."""
+    """The key holder's answer to a query. With `NOT_SIGNED` and `TOO_MANY`, it has decrypted nothing."""
 
     FORGED = 0
     PASSED = 1
@@ -53,7 +53,7 @@ def publish_keys(own: Participant) -> Mapping[str, Message]:
 
 
 def accept_keys(signed: Message, holder: int, own: Participant) -> bytes:
-    """Return the digest of public keys with which a client may encrypt.
+    """Verify the key holder's signed public keys before a client encrypts with them, and return their digest.
 
     Raises:
         Refused: If the key holder has not signed them, or the client has used others in this run.
@@ -112,7 +112,7 @@ def answer_queries(queries: Message, limit: int, own: Participant) -> tuple[Mapp
 
 
 def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
-    """Return what decrypts the sum of some uploads; the same for a repeated request.
+    """Return the opening that decrypts the sum of the given uploads; a repeated request gets the same opening.
 
     Args:
         uploads: The receipts of n uploads, and the second polynomials of their updates.

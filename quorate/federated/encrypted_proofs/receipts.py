@@ -88,10 +88,10 @@ def compute_digest(*tensors: Tensor) -> bytes:
 
 
 def to_bytes(tensor: Tensor) -> bytes:
-    """Return the entries of a tensor."""
+    """Serialize a tensor's elements to raw bytes."""
     return bytes(tensor.detach().cpu().numpy().tobytes())
 
 
 def to_tensor(content: bytes, dtype: torch.dtype = torch.uint8) -> Tensor:
-    """Return the entries (n,) that `to_bytes` has encoded, at least one."""
+    """Deserialize non-empty bytes from `to_bytes` into a tensor (n,)."""
     return torch.frombuffer(bytearray(content), dtype=dtype)

@@ -53,8 +53,8 @@ class Commitment(NamedTuple):
     """A client's commitment to its rows.
 
     Args:
-        round: The round whose upload held them.
-        rows: Their number.
+        round: The round whose upload contained the rows.
+        rows: The number of rows.
         digest: The digest of their ciphertexts, which the client has signed.
     """
 
@@ -77,9 +77,9 @@ class Rejection(NamedTuple):
 
 
 class _BoundedUnit(WeightUnit):
-    """A unit of weights that no client can raise so far that most others are too light for a proof.
+    """A weight unit that no single client can inflate until most other clients' weights are too small for a proof.
 
-    Until it has committed to its rows, a client can report any number of them.
+    The bound is needed because a client can report any number of rows until it has committed to them.
     """
 
     _most_samples = math.inf
@@ -90,6 +90,7 @@ class _BoundedUnit(WeightUnit):
         return super()._choose(selected)
 
     def _samples(self, client: int) -> float:
+        """Return a client's reported number of samples, or 0 if it is too far above the median to be counted."""
         samples = super()._samples(client)
         return samples if samples <= self._most_samples else 0.0
 
@@ -119,7 +120,7 @@ class ProvenRounds(SecureRounds):
         self._round_request, self._statements = request, {}
 
     async def prepare(self, round: int, clients: Sequence[int]) -> Sequence[int]:
-        """Obtain the public keys, unless the server has them."""
+        """Fetch the public keys from the key holder, unless the server already has them."""
         await self._introduce(round)
         if self._keys_message is None:
             if self._server.noted(_KEYS) is None:
@@ -138,7 +139,9 @@ class ProvenRounds(SecureRounds):
         return super().request(request, clients)
 
     def admit(self, reply: Reply) -> str | None:
-        """Return why a reply of valid shapes can't be accepted; otherwise store its rows, if they are the first."""
+        """Return why a well-formed reply can't be accepted; otherwise store the client's first rows, and return
+        None.
+        """
         if self._keys_message is None or reply.round != self._round_request.round:
             return "it answers no request of the current round"
         signed, update, witness, rows = reply.message(NAME)
@@ -158,7 +161,10 @@ class ProvenRounds(SecureRounds):
                 return problem
             statement = self._make_statement(receipt)
             if receipt.statement != digest_statement(statement):
-                return "it proves another training than the server's: compare the recipes, `l2`, and versions of torch"
+                return (
+                    "it proves a different training procedure than the server's: compare the recipes, `l2`, and"
+                    " versions of torch"
+                )
             require_size(statement)
             counts, expected_counts = (len(rows) or statement.counts.rows, len(update), len(witness)), statement.counts
             if counts != expected_counts:
@@ -174,7 +180,7 @@ class ProvenRounds(SecureRounds):
         return None
 
     async def check(self, replies: Sequence[Reply]) -> list[Rejection]:
-        """Check those accepted replies of the round that are drawn, and return the ones that have not passed.
+        """Check the proofs of a random sample of the round's accepted replies, and return the rejections.
 
         Raises:
             RunError: If the key holder does not answer, or has forged its own upload.
@@ -209,10 +215,10 @@ class ProvenRounds(SecureRounds):
         return rejections
 
     def require_clients(self, excluded: Collection[int]) -> None:
-        """End the run if it has too few clients for a sum without the excluded ones, so that waiting is of no use.
+        """End the run if too few clients remain for a sum once the `excluded` ones are removed.
 
         Raises:
-            NoClientsLeft: If so.
+            NoClientsLeft: If fewer than `min_clients` remain.
         """
         left, least = self._server.size - len(excluded), self._updates.settings.min_clients
         if left < least:
@@ -256,6 +262,7 @@ class ProvenRounds(SecureRounds):
         return self._round_request.tensors["parameters"][0]
 
     def _is_drawn(self, reply: Reply) -> bool:
+        """Return whether a reply is randomly selected to have its proof checked."""
         generator = self._server.secret().fold("proof", reply.round, reply.client).generator()
         return float(torch.rand((), generator=generator, dtype=torch.float64)) < self._updates.proofs.share
 
@@ -272,7 +279,7 @@ class ProvenRounds(SecureRounds):
         return {int(client): Commitment(*each) for client, each in noted.items()}
 
     async def _obtain_verdicts(self, uploads: Sequence[tuple[Reply, Receipt]]) -> dict[str, int]:
-        """Return the verdicts on uploads by their names; one with malformed ciphertexts is forged."""
+        """Ask the key holder for verdicts, and return them by upload name; malformed ciphertexts count as forged."""
         assert self._keys_message is not None
         verdicts, queries = dict[str, int](), dict[str, Message]()
         for reply, receipt in uploads:
@@ -297,10 +304,10 @@ class ProvenRounds(SecureRounds):
         return verdicts | dict(zip(queries, answers, strict=True))
 
     async def _ask_key_holder(self, kind: str, request: Mapping[str, Message], round: int) -> Mapping[str, Message]:
-        """Return the key holder's reply, for which the server waits `patience` seconds.
+        """Send a request to the key holder and return its reply, retrying for up to `patience` seconds.
 
         Raises:
-            NoClientsLeft: If there is none.
+            NoClientsLeft: If the key holder does not reply.
         """
         until = self._server.now() + self._patience
         self._reasons.clear()
@@ -319,7 +326,7 @@ class ProvenRounds(SecureRounds):
 
 
 def _compare_rows(commitment: Commitment | None, receipt: Receipt, rows: Tensor) -> str | None:
-    """Return why the rows of an upload can't be used; None if they can."""
+    """Check an upload's rows against the client's commitment; return the problem, or None if there is none."""
     if commitment is None:
         # Each row takes a slot at least; this bounds the statement before it is made.
         fits = 0 < receipt.rows <= len(rows) * SLOTS
@@ -337,4 +344,5 @@ def _encode(tensor: Tensor) -> str:
 
 
 def _decode(text: str) -> Tensor:
+    """Decode base64 text into an int64 tensor (n,)."""
     return to_tensor(b64decode(text), torch.int64)

@@ -40,7 +40,7 @@ def make_statement(
     weight: float,
     value_range: float,
 ) -> Statement:
-    """Return the statement of a client's round.
+    """Build the statement that a client has to prove about its training in a round.
 
     Args:
         parameters: The model (d,) of the request.
@@ -65,7 +65,7 @@ def make_statement(
 def digest_statement(statement: Statement) -> bytes:
     """Return the digest of a statement's settings and batches.
 
-    A client that differs from the server in them would fail its check although it is honest.
+    A client whose settings or batches differ from the server's would fail its check although it is honest.
     """
     factors = statement.value_range, statement.momentum, statement.weight_decay, statement.proximal
     numbers = torch.tensor([*factors, *statement.learning_rates], dtype=torch.float64)
@@ -73,20 +73,20 @@ def digest_statement(statement: Statement) -> bytes:
 
 
 def require_size(statement: Statement) -> None:
-    """Refuse a statement whose ciphertexts would be too many.
+    """Reject a statement that would need more than `MOST_CIPHERTEXTS` ciphertexts.
 
     Raises:
-        RecipeError: With the settings that reduce them.
+        RecipeError: If it is too large; the hint names the settings that reduce its size.
     """
     if (rows := count_row_ciphertexts(statement.network, statement.rows)) > MOST_CIPHERTEXTS:
         raise RecipeError(
-            f"{statement.rows:,} encrypted rows take {rows:,} ciphertexts, and {MOST_CIPHERTEXTS} are possible",
+            f"{statement.rows:,} encrypted rows take {rows:,} ciphertexts, but the limit is {MOST_CIPHERTEXTS}",
             "use fewer rows or columns, or `audits` in [program] in place of encrypted proofs",
         )
     _, update, witness = statement.counts
     if update + witness > MOST_CIPHERTEXTS:
         raise RecipeError(
-            f"the proof of {len(statement.batches):,} local steps on {statement.rows:,} rows takes"
-            f" {update + witness:,} ciphertexts, and {MOST_CIPHERTEXTS} are possible",
+            f"the proof of {len(statement.batches):,} local steps on {statement.rows:,} rows takes {update + witness:,}"
+            f" ciphertexts, but the limit is {MOST_CIPHERTEXTS}",
             "a larger `batch` and `epochs = 1` in [program], or a smaller model",
         )

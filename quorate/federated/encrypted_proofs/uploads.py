@@ -72,7 +72,7 @@ class ProvenUpdates(ProtectedUpdates):
 
     @property
     def most_uploads(self) -> int:
-        """The number of uploads that a client signs in a run, and for which the key holder answers."""
+        """The maximum number of uploads that a client signs in a run, and for which the key holder gives verdicts."""
         return self.rounds + self.proofs.repeats
 
     @cached_property
@@ -81,7 +81,9 @@ class ProvenUpdates(ProtectedUpdates):
         return count_blocks(self.network.size + 1)  # the loss follows the parameters
 
     def make_statement(self, local: Local, parameters: Tensor, weight: float) -> Statement:
-        """Return what a client has to prove that trains from parameters (d,), and has a weight in the sum."""
+        """Build the statement that a client must prove, given its starting parameters (d,) and its weight in the
+        sum.
+        """
         return make_statement(self.network, self.algorithm, local, parameters, weight, self.settings.value_range)
 
     @cached_property
@@ -208,7 +210,9 @@ def digest_upload(update: Tensor, witness: Tensor, rows: Tensor) -> tuple[bytes,
 
 
 def _commit(table: Tensor, own: Participant) -> None:
-    """Remember a client's rows; with others, it would be taken for a forger, so `Refused` is raised."""
+    """Store the digest of a client's rows on first use; raise `Refused` if they change, which would look like
+    forgery.
+    """
     digest, known = compute_digest(table), own.vault.read(_TABLE)
     if known is None:
         own.vault.write(_TABLE, digest)

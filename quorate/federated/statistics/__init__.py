@@ -11,7 +11,7 @@ QUERY = "query:"
 MASKS = "masks:"
 """The prefix of the kinds of requests by which sites agree on the masks of a sum, and remove them."""
 STATISTICS = "statistics"
-"""A fact about a real client: it knows these requests. Clients of version 0.3 don't."""
+"""Key of a fact by which a real client reports that it supports these requests. Clients of version 0.3 don't."""
 
 
 def is_query(kind: str) -> bool:
@@ -20,5 +20,5 @@ def is_query(kind: str) -> bool:
 
 
 def is_of_study(kind: str) -> bool:
-    """Return whether a kind of request asks for a statistic, or serves the masks of one."""
+    """Return whether a kind of request asks for a statistic, or for the masks of a statistic's sum."""
     return kind.startswith((QUERY, MASKS))

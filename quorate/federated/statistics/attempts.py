@@ -52,7 +52,7 @@ class Incomplete(Exception):
 
 
 class Attempts:
-    """Carries out attempts. Each has a round number of its own, as a site masks only one message in a round.
+    """Runs attempts at queries. Each has its own round number, since a site masks only one message per round.
 
     Args:
         patience: The seconds that sites have for a reply.
@@ -70,7 +70,7 @@ class Attempts:
         return self._server.present()
 
     def skip(self, rounds: int) -> int:
-        """Reserve so many round numbers, and return the first."""
+        """Reserve `rounds` consecutive round numbers, and return the first."""
         first = max(self._first_round, int(self._server.noted(_NEXT_ROUND) or 0))
         self._server.note(_NEXT_ROUND, str(first + rounds))
         return first
@@ -110,10 +110,11 @@ class Attempts:
             return torch.full((format.summed_count,), math.nan, dtype=torch.float64), own
         total = format.decode(await self._add_up(replies, format.words), len(sites))
         if total is None:
-            raise Incomplete(dict.fromkeys(sites, Missing("error", "the part of one of the sites spoils their sum")))
+            raise Incomplete(dict.fromkeys(sites, Missing("error", "one site's contribution corrupts the sum")))
         return total, own
 
     async def _add_up(self, replies: Replies, words: Words) -> Words:
+        """Return the integer sum of the sites' answers, removing the masks if there is secure aggregation."""
         protocol, sites = self._sums.protocol, sorted(replies)
         if protocol is None:
             return (torch.stack([replies[site][CLEAR][0] for site in sites]).sum(dim=0),)
@@ -121,7 +122,7 @@ class Attempts:
         return await self._follow(protocol.recover(uploads, words, self._sums.size), sites)
 
     async def _follow(self, steps: Steps[T], sites: Sequence[int]) -> T:
-        """Carry out the requests of a protocol to its end."""
+        """Run all phases of a protocol's generator and return its result; raise `Incomplete` if a site is missing."""
         replies: Replies | None = None
         try:
             while True:
@@ -171,6 +172,7 @@ class Attempts:
         return replies, missing | dict.fromkeys(pending, Missing("absent", "it has not replied in time"))
 
     def _discard(self, reply: Reply | ClientFailure) -> None:
+        """Acknowledge a late protocol or study reply, and reject any other late reply."""
         if isinstance(reply, ClientFailure):
             return
         if reply.kind in KINDS or is_of_study(reply.kind):
@@ -184,6 +186,7 @@ def _kind_of(reply: Reply | ClientFailure) -> str | None:
 
 
 def _explain(failure: ClientFailure, kind: str) -> Missing:
+    """Convert a client's failure at a request of this kind into the reason why the site is missing."""
     if failure.sent_nothing and not is_query(kind):
         return Missing("refusal", failure.why)
     return Missing("error" if failure.sent_nothing or failure.malicious else "absent", failure.why)

@@ -49,7 +49,7 @@ def build_statistics(
 
 
 def check_units(schema: Schema, study: StudySettings) -> None:
-    """Refuse a unit of a column that is not a numeric predictor or the time."""
+    """Reject `units` in [study] for a column that is neither a numeric predictor nor the time."""
     numeric = [each.name for each in (*schema.predictors, schema.time) if each is not None and not each.categories]
     for name in study.units:
         if name not in numeric:

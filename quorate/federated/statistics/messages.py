@@ -30,7 +30,7 @@ ARGUMENTS, OWN, CLEAR, MASKED = "arguments", "own", "summed", "masked"
 SITES, MAY_LEAVE = "sites", "may_leave"
 """Numbers of a query: how many sites are in its sum, 0 if there is none; and 1 if a site without rows is left out."""
 WITHHELD = "withheld"
-"""The number of a reply without tensors: its `Reason`."""
+"""Key in the `numbers` of a reply without tensors; its value is the `Reason`."""
 PHASES = ("keys", "shares", "survivors", "sum", MEMBERS)
 """The kinds of requests for masks, after their prefix."""
 
@@ -78,7 +78,7 @@ class Sums:
 
     @staticmethod
     def of(exchange: Exchange | None, size: int) -> Sums:
-        """Return what follows from a recipe's [privacy]."""
+        """Create the `Sums` that follow from a recipe's [privacy] settings."""
         privacy = privacy_of(exchange)
         if privacy is None:
             return Sums(size)
@@ -134,7 +134,9 @@ class Format:
 
     @property
     def words(self) -> Words:
-        """Integers like a site's part of the sum: the digits of all entries, and a 1 that counts the sites."""
+        """An integer template of a site's part of the sum: the digits of all elements, and a 1 that counts the
+        sites.
+        """
         return (torch.empty(self._encoding.words * self.summed_count + 1, dtype=torch.int32),)
 
     def describe_request(self) -> Mapping[str, Message]:
@@ -173,7 +175,7 @@ class Format:
         return split_arrays(flat, self.statistic.argument_shapes)
 
     def pack_own(self, own: Arrays) -> dict[str, Message]:
-        """Return the tensors of a site's own numbers; an infinite one is undefined."""
+        """Pack a site's own, unsummed values into a tensor; infinite values become NaN."""
         flat = self._join(own, self.statistic.own_shapes, "own numbers")
         return {OWN: (flat.where(flat.isfinite(), math.nan),)} if len(flat) else {}
 
@@ -187,11 +189,12 @@ class Format:
         return (torch.cat([digits.view(-1), torch.ones(1, dtype=torch.int32)]),)
 
     def decode(self, total: Words, sites: int) -> Tensor | None:
-        """Return the entries (k,) of a sum of words; None if it is not that of so many sites' parts."""
+        """Decode a sum of words into its elements (k,); None if it is not the sum of exactly `sites` parts."""
         (words,) = total
         return self._encoding.decode(words[:-1].view(self._encoding.words, -1)) if words[-1] == sites else None
 
     def _join(self, arrays: Arrays, shapes: Shapes, what: str) -> Tensor:
+        """Check the arrays' shapes, and concatenate them into one float64 tensor in the order of their names."""
         given = {name: np.shape(each) for name, each in arrays.items()}
         if given != {name: tuple(shape) for name, shape in shapes.items()}:
             raise RunError(f"the {what} of `{self.statistic.name}` have the shapes {given}, not {dict(shapes)}")
@@ -223,4 +226,5 @@ def _count(shapes: Shapes) -> int:
 
 
 def _describe(name: str, shapes: Shapes) -> dict[str, Message]:
+    """Return a meta tensor, under `name`, with as many elements as all `shapes`; {} if there are none."""
     return {name: (torch.empty(_count(shapes), dtype=torch.float64, device="meta"),)} if _count(shapes) else {}

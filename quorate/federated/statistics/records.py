@@ -89,12 +89,12 @@ def build_site(
     disclosure: Disclosure,
     alone: Tensor | None = None,
 ) -> Site:
-    """Return a client's data, in the order of its files.
+    """Build the `Site` from which a client computes statistics, with its rows in file order.
 
     Args:
         shard: (n,), the positions of all its samples in the training data.
-        trained_on: The positions of those from which it fits models.
-        tested: Its test data.
+        trained_on: The positions of the samples on which the client fits models.
+        tested: The client's test data.
         personal: Returns the parameters (d,) that the client uses in place of the server's.
         alone: The parameters (d,) of the model that the client has trained alone, if it has one.
 
@@ -105,6 +105,7 @@ def build_site(
     known = task.records
 
     def select(data: Data, positions: Tensor) -> Records:
+        """Return the records of the samples of `data` at `positions`."""
         if known is None:
             return read_targets(data, positions, schema)
         records = known.train if data is task.train else known.test
@@ -131,7 +132,7 @@ def build_site(
 
 
 def _find_part(training: Training, client: int, shard: Tensor) -> int:
-    """Return the number of a client's shard, which is not its own if a real client has chosen a part."""
+    """Return the index of a client's shard, which differs from its number if a real client has chosen a part."""
     shards = training.shards
     if client < len(shards) and shards[client] is shard:
         return client
@@ -167,6 +168,7 @@ def _count_left_out(training: Training, records: TaskRecords, client: int, shard
     keys, is_first = training.task.train.key, _find_part(training, client, shard) == 0
 
     def is_own(key: int) -> bool:
+        """Return whether the left-out rows of the owner `key` count for this client."""
         samples = torch.empty(0) if keys is None else (keys == key).nonzero()
         return bool((shard == samples[0]).any()) if len(samples) else is_first
 

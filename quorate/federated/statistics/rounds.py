@@ -50,9 +50,9 @@ class StatisticsRounds:
 
     Args:
         server: The engine's server.
-        statistics: Those of `build_statistics`, or some of them.
+        statistics: The statistics returned by `build_statistics`, or a subset.
         exchange: The recipe's exchange, with its [privacy].
-        patience: The seconds for which a site is waited for.
+        patience: The number of seconds to wait for a site.
         least: The number of sites with which the study begins, unless it is `optional`; None: all.
         gathering: The seconds for which the study waits at its start for more than the necessary sites.
         optional: Whether sites are left out that are absent at the first query, fail at it, or withhold their answer.
@@ -97,12 +97,12 @@ class StatisticsRounds:
         self._restored, _ = self._server.restore({"parameters": parameters})
 
     def commit(self, loss: float, parameters: Tensor, metrics: Mapping[str, float] | None = None) -> None:
-        """Complete a round of the run, with all queries since the last one; a resumed run skips those that it has.
+        """Commit a round that contains all queries since the last one; a resumed run skips rounds already committed.
 
         Args:
             loss: The round's loss; NaN if it has none.
             parameters: Parameters (d,) of the task's model, which are evaluated and kept.
-            metrics: Further numbers to record.
+            metrics: Additional metrics to record.
         """
         self._committed += 1
         if self._committed > self._restored:
@@ -155,7 +155,7 @@ class StatisticsRounds:
         return answers
 
     async def _gather(self) -> None:
-        """Choose the clients that receive the first query."""
+        """Wait for enough sites to connect, and choose the clients that receive the first query."""
         server = self._server
         if self._sums.has_noise:
             raise StatisticsUnavailable(f"no statistics are computed: {REASONS[Reason.NOISE]}")
@@ -178,7 +178,7 @@ class StatisticsRounds:
         self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")
 
     async def _ask(self, format: Format, arguments: Mapping[str, tuple[Tensor]]) -> tuple[Tensor, dict[int, Tensor]]:
-        """Repeat a query until all sites have answered it; return the sum, and each site's own numbers."""
+        """Repeat a query until all sites have answered it; return the sum, and each site's own values."""
         server, errors, refusals = self._server, 0, 0
         until, missing = server.now() + self._patience, dict[int, Missing]()
         for _ in range(_MOST_ATTEMPTS):
@@ -219,7 +219,7 @@ class StatisticsRounds:
         raise self._failure
 
     async def _wait_for_sites(self, until: float) -> list[int]:
-        """Wait until all sites are present, at most until a time of the server's clock; return those that are not."""
+        """Wait until all sites are present or the server's clock reaches `until`; return the sites that are absent."""
         while True:
             absent = sorted(set(self.sites).difference(await self._attempts.find_present()))
             if not absent or self._server.now() >= until:
@@ -227,7 +227,9 @@ class StatisticsRounds:
             await self._server.arrivals(until)
 
     def _fix_sites(self) -> None:
-        """Store the sites before their first sum is revealed: a sum of others would differ by single sites."""
+        """Freeze the set of sites before the first sum is revealed, since sums over different sets would expose a
+        site.
+        """
         if self._is_fixed:
             return
         if not self.has_sums:
@@ -246,9 +248,10 @@ class StatisticsRounds:
 
 
 def _knows_queries(facts: Mapping[str, float]) -> bool:
-    """Return whether a client with these facts knows queries; a simulated one reports neither fact."""
+    """Return whether a client with these facts supports queries; a simulated one reports neither fact, and does."""
     return STATISTICS in facts or CONNECTIONS not in facts
 
 
 def _list(missing: Mapping[int, Missing]) -> str:
+    """Format the first few missing sites and their reasons for an error message."""
     return "; ".join(f"client {site}: {each.why}" for site, each in sorted(missing.items())[:_NAMED])

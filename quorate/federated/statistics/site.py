@@ -23,7 +23,7 @@ class SiteStatistics:
     """The statistics of a recipe, as all its clients compute them.
 
     Args:
-        statistics: Those of `build_statistics`.
+        statistics: The statistics returned by `build_statistics`.
     """
 
     def __init__(self, statistics: Sequence[Statistic], sums: Sums) -> None:
@@ -84,9 +84,10 @@ class SiteStatistics:
         return InMemoryReply(view.number, request.round, found, {}, request.kind)
 
     def _find(self, kind: str) -> Format:
+        """Return the message format of a kind of query; raise `RunError` if the recipe has no such statistic."""
         if kind not in self._formats:
             raise RunError(
-                f"the server asks for `{kind[:100]}`, which is no statistic of this client's recipe and columns",
+                f"the server asks for `{kind[:100]}`, which is not a statistic of this client's recipe and columns",
                 "use the same recipe and version of quorate at server and clients",
             )
         return self._formats[kind]

@@ -1,4 +1,4 @@
-"""The answers to a study's queries among the server's notes, which survive a crash."""
+"""Store the answers to a study's queries in the server's notes, which survive a crash."""
 
 from __future__ import annotations
 

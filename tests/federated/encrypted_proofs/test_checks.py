@@ -28,8 +28,8 @@ def choose(**settings):
         ({"privacy": {"bits": 16}}, "sets `bits`"),
         ({"attack": {"name": "sign_flip"}, "adversary": {"ranks": [0], "knowledge": "own"}}, "is trusted"),
         (choose(key_holder=4), "0 to 3"),
-        (choose(share=0.0), "share of uploads"),
-        (choose(repeats=-1), "not negative"),
+        (choose(share=0.0), "fraction of uploads"),
+        (choose(repeats=-1), "must not be negative"),
     ],
 )
 def test_unsupported_settings_are_refused_with_a_hint(changes, why):

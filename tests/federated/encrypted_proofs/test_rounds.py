@@ -137,5 +137,8 @@ def test_other_rows_unsigned_ciphertexts_and_other_batches_are_refused(tmp_path,
     assert {each["client"]: each["why"] for each in last["refused"]} == {
         3: "it sends other rows than those to which it has committed in round 1",
         4: "its ciphertexts are not those that it has signed",
-        5: "it proves another training than the server's: compare the recipes, `l2`, and versions of torch",
+        5: (
+            "it proves a different training procedure than the server's: compare the recipes, `l2`, and versions of"
+            " torch"
+        ),
     }

@@ -147,7 +147,7 @@ def test_invalid_queries_and_sums_end_the_study(factors, text):
     [
         (lambda messages: {}, "client 1: its reply is incomplete"),
         (lambda messages: {**messages, "own": (torch.tensor([math.inf]).double(),)}, "client 1: its own numbers are"),
-        (lambda messages: {**messages, "summed": (messages["summed"][0] + 1,)}, "spoils their sum"),
+        (lambda messages: {**messages, "summed": (messages["summed"][0] + 1,)}, "corrupts the sum"),
     ],
 )
 def test_invalid_replies_are_not_used(change, text):
